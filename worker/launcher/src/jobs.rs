@@ -180,17 +180,14 @@ mod tests {
     #[test]
     fn a_job_that_cannot_begin_lets_the_next_one_go_first() {
         let mut jobs = Jobs::default();
-        jobs.ask(removal("stuck")).unwrap();
-        jobs.ask(removal("next")).unwrap();
-        let stuck = jobs.next_due().unwrap();
+        for name in ["stuck", "next"] {
+            jobs.ask(removal(name)).expect("the queue has room");
+        }
+        let stuck = jobs.next_due().expect("two jobs wait");
         jobs.postpone(vec![stuck]);
-        assert_eq!(
-            jobs.next_due().unwrap().subject,
-            Subject::Volume("next".to_owned())
-        );
-        assert_eq!(
-            jobs.next_due().unwrap().subject,
-            Subject::Volume("stuck".to_owned())
-        );
+        for name in ["next", "stuck"] {
+            let due = jobs.next_due().expect("a job waits");
+            assert_eq!(due.subject, Subject::Volume(name.to_owned()));
+        }
     }
 }
