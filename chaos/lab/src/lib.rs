@@ -23,10 +23,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use bulkhead_identity::local;
-use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::{
-    ClusterStatus, GetClusterStatusRequest, GetLocalStatusRequest, Kind, ListRequest, Node, NodeStatus, Role,
+    ClusterStatus, GetClusterStatusRequest, Kind, ListRequest, Node, NodeStatus, Role,
 };
 use futures::future::try_join_all;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -40,7 +38,7 @@ pub use machine::{Machine, send, supervisors};
 use namespace::{Namespace, Switch};
 
 /// Everything that is waited for comes far sooner; what takes longer is an error.
-const WAIT: Duration = Duration::from_secs(30);
+pub const WAIT: Duration = Duration::from_secs(30);
 /// How long programs get to end when they are asked to.
 const GRACE: Duration = Duration::from_secs(8);
 /// The first manager's user; nobody's account.
@@ -348,40 +346,6 @@ impl Lab {
             }
         }
         bail!("no manager leads")
-    }
-
-    /// Connections that stand, to every manager but one.
-    pub async fn others(&self, than: usize) -> anyhow::Result<Vec<Control>> {
-        let mut others = Vec::new();
-        for (at, manager) in self.managers.iter().enumerate() {
-            if at != than {
-                let mut control = self.operator()?.control(&manager.address)?;
-                status(&mut control).await?;
-                others.push(control);
-            }
-        }
-        Ok(others)
-    }
-
-    /// Starts a node's program again and waits until the cluster is whole; how long the program itself took to be ready.
-    pub async fn revive(&mut self, role: Role, at: usize) -> anyhow::Result<Duration> {
-        let place = self.place.clone();
-        let machines = match role {
-            Role::Manager => &mut self.managers,
-            _ => &mut self.workers,
-        };
-        let start = Instant::now();
-        machines[at].start(&place)?;
-        let machine = &machines[at];
-        until(&format!("{} is ready", machine.name), WAIT, async || {
-            let mut local = LocalClient::new(local::connect(&machine.socket()));
-            let asked = local.get_status(GetLocalStatusRequest {}).await;
-            asked.is_ok_and(|status| status.get_ref().ready)
-        })
-        .await?;
-        let took = start.elapsed();
-        self.ready().await?;
-        Ok(took)
     }
 
     /// Ends what runs, asked first, and what is left of it.

@@ -7,9 +7,11 @@
 mod etcd;
 mod floor;
 mod load;
+mod outage;
 mod parts;
 mod report;
 mod samples;
+mod system;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -106,7 +108,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<bool> {
         etcd: arguments.etcd,
         quick: arguments.quick,
     });
-    let mut report = Report::new(bulkhead_lab::system::machine(bench.folder()));
+    let mut report = Report::new(system::machine(bench.folder()));
     let mut complete = true;
     for part in parts {
         complete &= bench.measure(part, &mut report).await;

@@ -3,13 +3,13 @@
 use anyhow::ensure;
 use bulkhead_lab::Lab;
 use bulkhead_lab::client::{Control, new_id};
-use bulkhead_lab::system::memory;
 use bulkhead_proto::limits::SPEC_LIST_ENTRIES;
 use bulkhead_proto::wire::{Call, Kind, RemoveRequest};
 
 use super::calls::ask;
 use super::work::{Watch, remove, service};
 use crate::report::{Row, Unit};
+use crate::system::memory;
 
 /// Connections of one task, two thirds of them to another node: nearly the 10,000 that it may have at once. On one node each takes two
 /// open files of the proxy, and some machines give it 20,000.

@@ -11,6 +11,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tonic::Status;
 
 use super::Bench;
+use crate::outage;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use bulkhead_lab::Lab;
@@ -49,7 +50,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
 
 async fn hand_over(lab: &mut Lab) -> anyhow::Result<Duration> {
     let leader = lab.leader().await?;
-    let others = lab.others(leader).await?;
+    let others = outage::others(lab, leader).await?;
     let over = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..WRITERS)
         .map(|at| {
@@ -67,7 +68,7 @@ async fn hand_over(lab: &mut Lab) -> anyhow::Result<Duration> {
     }
     acknowledged.sort_unstable();
     let gap = acknowledged.windows(2).map(|pair| pair[1] - pair[0]).max();
-    lab.revive(Role::Manager, leader).await?;
+    outage::revive(lab, Role::Manager, leader).await?;
     gap.context("two writes at least")
 }
 

@@ -15,8 +15,8 @@ use super::Bench;
 use super::work::{Watch, remove, service};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
+use crate::system::peak_memory;
 use bulkhead_lab::Lab;
-use bulkhead_lab::system::peak_memory;
 
 const LAYERS: usize = 10;
 const FILES: usize = 200;

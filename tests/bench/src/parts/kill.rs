@@ -7,6 +7,7 @@ use bulkhead_proto::wire::Role;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Bench;
+use crate::outage;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use bulkhead_lab::Lab;
@@ -45,7 +46,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
 
 async fn kill_leader(lab: &mut Lab) -> anyhow::Result<Duration> {
     let leader = lab.leader().await?;
-    let mut others = lab.others(leader).await?;
+    let mut others = outage::others(lab, leader).await?;
     let write = secret(vec![0xA5; 1_024])?;
     let start = Instant::now();
     lab.managers[leader].kill()?;
@@ -63,6 +64,6 @@ async fn kill_leader(lab: &mut Lab) -> anyhow::Result<Duration> {
             bail!("no write was acknowledged within {} s: {last:?}", LIMIT.as_secs());
         }
     };
-    lab.revive(Role::Manager, leader).await?;
+    outage::revive(lab, Role::Manager, leader).await?;
     Ok(took)
 }

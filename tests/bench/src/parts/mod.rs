@@ -29,7 +29,7 @@ use clap::ValueEnum;
 use tokio::time::timeout;
 
 use crate::report::{Report, Row};
-use bulkhead_lab::system::Others;
+use crate::system::Others;
 use bulkhead_lab::{Lab, Network, Place};
 
 /// Simulated workers have their sessions within this time.

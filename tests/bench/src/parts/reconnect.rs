@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
 use super::Bench;
+use crate::outage;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
 
@@ -32,7 +33,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let (mut lab, _) = Lab::up(&bench.place(), 3, 0).await?;
     let leader = lab.leader().await?;
     let mut fleet = gather(&lab, leader, count).await?;
-    let mut control = lab.others(leader).await?.swap_remove(0);
+    let mut control = outage::others(&lab, leader).await?.swap_remove(0);
     let (all_back, downs) = watch_downs(&mut control).await?;
     let before: Vec<usize> = fleet.iter().map(Simulated::begun).collect();
     let start = Instant::now();

@@ -10,7 +10,7 @@ use super::Bench;
 use super::work::{IMAGE, Watch, remove, service};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
-use bulkhead_lab::system::{cpu_of, cpu_of_tree};
+use crate::system::{cpu_of, cpu_of_tree};
 use bulkhead_lab::{Lab, nodes};
 
 const TASKS: u32 = 100;

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Bench;
 use super::work::{IMAGE, Watch, is_running, remove, service, tasks};
+use crate::outage;
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
 use bulkhead_lab::Lab;
@@ -88,7 +89,7 @@ async fn lose(lab: &mut Lab, at: usize) -> anyhow::Result<(Duration, Duration)> 
         .await?;
     let took = start.elapsed();
 
-    let started = lab.revive(Role::Worker, at).await?;
+    let started = outage::revive(lab, Role::Worker, at).await?;
     remove(&mut control, "moves").await?;
     Ok((took, started))
 }

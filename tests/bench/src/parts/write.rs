@@ -12,8 +12,8 @@ use crate::floor::{flushes_of_three, tls_round_trips};
 use crate::load::{Load, Send1, round};
 use crate::report::{Row, Unit};
 use crate::samples::Summary;
+use crate::system::{Others, cpu_of};
 use bulkhead_lab::client::{Control, create, secret};
-use bulkhead_lab::system::{Others, cpu_of};
 use bulkhead_lab::{Lab, status};
 
 pub(super) const VALUE_BYTES: usize = 1_024;
