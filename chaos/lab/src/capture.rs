@@ -3,8 +3,6 @@
 use std::io::{self, IoSliceMut};
 use std::net::Ipv4Addr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 use nix::cmsg_space;
@@ -15,6 +13,7 @@ use nix::sys::socket::{
 };
 use nix::sys::time::{TimeVal, TimeValLike as _};
 use serde::Serialize;
+use tokio::sync::oneshot;
 
 use crate::scan::{Finding, Needles};
 
@@ -47,8 +46,9 @@ pub struct Captured {
 /// across two frames is not found.
 #[derive(Debug)]
 pub struct Capture {
-    ends: Arc<AtomicBool>,
-    thread: Option<JoinHandle<io::Result<Captured>>>,
+    /// The thread ends when this is dropped.
+    wanted: oneshot::Receiver<()>,
+    thread: JoinHandle<io::Result<Captured>>,
 }
 
 impl Capture {
@@ -66,68 +66,51 @@ impl Capture {
         setsockopt(&frames, sockopt::RcvBufForce, &QUEUE_BYTES)?;
         setsockopt(&frames, sockopt::ReceiveTimeout, &TimeVal::milliseconds(PAUSE_MS))?;
         setsockopt(&frames, sockopt::RxqOvfl, &1)?;
-        let ends = Arc::new(AtomicBool::new(false));
-        let asked = ends.clone();
-        let thread = std::thread::Builder::new()
-            .name("capture".to_owned())
-            .spawn(move || look(&frames, &needles, &asked))?;
-        Ok(Self {
-            ends,
-            thread: Some(thread),
-        })
+        let (owner, wanted) = oneshot::channel();
+        let thread = std::thread::Builder::new().name("capture".to_owned());
+        let thread = thread.spawn(move || look(&frames, &needles, &owner))?;
+        Ok(Self { wanted, thread })
     }
 
     /// Ends it.
     ///
     /// # Errors
     /// Where frames could not be read.
-    pub fn end(mut self) -> io::Result<Captured> {
-        self.ends.store(true, Ordering::Relaxed);
-        match self.thread.take().map(JoinHandle::join) {
-            Some(Ok(captured)) => captured,
-            Some(Err(panic)) => std::panic::resume_unwind(panic),
-            None => Ok(Captured::default()), // it ends once
-        }
-    }
-}
-
-impl Drop for Capture {
-    fn drop(&mut self) {
-        self.ends.store(true, Ordering::Relaxed);
+    pub fn end(self) -> io::Result<Captured> {
+        drop(self.wanted);
+        self.thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 }
 
 /// Looks at each frame until it is to end, and then at those that came before.
-fn look(frames: &OwnedFd, needles: &[Needles], ends: &AtomicBool) -> io::Result<Captured> {
+fn look(frames: &OwnedFd, needles: &[Needles], owner: &oneshot::Sender<()>) -> io::Result<Captured> {
     let mut captured = Captured::default();
     let mut buffer = vec![0; FRAME_BYTES];
     // What can have come before the end; frames may come faster than they are looked at.
     let mut waiting = QUEUE_BYTES;
     while waiting > 0 {
         // At the end what has come is looked at, and nothing is waited for: managers are never silent for long.
-        let over = ends.load(Ordering::Relaxed);
+        let over = owner.is_closed();
         let flags = match over {
             true => MsgFlags::MSG_DONTWAIT,
             false => MsgFlags::empty(),
         };
         let mut space = cmsg_space!(u32);
-        let length = {
-            let mut parts = [IoSliceMut::new(&mut buffer)];
-            match recvmsg::<()>(frames.as_raw_fd(), &mut parts, Some(&mut space), flags) {
-                Ok(message) => {
-                    for note in message.cmsgs()? {
-                        if let ControlMessageOwned::RxqOvfl(missed) = note {
-                            captured.missed = missed.into();
-                        }
-                    }
-                    message.bytes
-                }
-                Err(Errno::EAGAIN) if over => return Ok(captured),
-                // A device that went down says so once.
-                Err(Errno::EAGAIN | Errno::EINTR | Errno::ENETDOWN) => continue,
-                Err(error) => return Err(error.into()),
-            }
+        let mut parts = [IoSliceMut::new(&mut buffer)];
+        let message = match recvmsg::<()>(frames.as_raw_fd(), &mut parts, Some(&mut space), flags) {
+            Err(Errno::EAGAIN) if over => break,
+            // A device that went down says so once.
+            Err(Errno::EAGAIN | Errno::EINTR | Errno::ENETDOWN) => continue,
+            received => received?,
         };
+        for note in message.cmsgs()? {
+            if let ControlMessageOwned::RxqOvfl(missed) = note {
+                captured.missed = missed.into();
+            }
+        }
+        let length = message.bytes;
         let frame = &buffer[..length];
         captured.frames += 1;
         captured.bytes += length as u64;
@@ -151,15 +134,9 @@ fn ends_of(frame: &[u8]) -> String {
     const IPV4: [u8; 2] = [0x08, 0x00];
     let ends = || {
         let packet = frame.get(TYPE).filter(|it| *it == IPV4).and(frame.get(14..))?;
-        let address = |at: usize| {
-            let bytes: [u8; 4] = packet.get(at..at + 4)?.try_into().ok()?;
-            Some(Ipv4Addr::from(bytes))
-        };
+        let address = |at: usize| Some(Ipv4Addr::from(*packet.get(at..)?.first_chunk::<4>()?));
         let header = usize::from(packet.first()? & 0x0f) * 4;
-        let port = |at: usize| {
-            let bytes: [u8; 2] = packet.get(header + at..header + at + 2)?.try_into().ok()?;
-            Some(u16::from_be_bytes(bytes))
-        };
+        let port = |at: usize| Some(u16::from_be_bytes(*packet.get(header + at..)?.first_chunk()?));
         let (from, to) = (address(12)?, address(16)?);
         Some(format!("from {from}:{} to {to}:{}", port(0)?, port(2)?))
     };
@@ -170,6 +147,7 @@ fn ends_of(frame: &[u8]) -> String {
 mod tests {
     use std::net::UdpSocket;
     use std::sync::Barrier;
+    use std::sync::atomic::{AtomicBool, Ordering};
 
     use super::*;
     use crate::namespace::Namespace;
@@ -182,9 +160,7 @@ mod tests {
             return; // as below
         }
         let namespace = Namespace::new().expect("a namespace");
-        namespace
-            .tool(&["ip", "link", "set", "lo", "up"], "")
-            .expect("ip");
+        namespace.tool("ip link set lo up", "").expect("ip");
         let captured = namespace.run(|| {
             let (socket, ends) = (UdpSocket::bind("127.0.0.1:0")?, AtomicBool::new(false));
             let (own, begun) = (socket.local_addr()?, Barrier::new(2));
@@ -215,9 +191,7 @@ mod tests {
             return; // frames of others are root's to see
         }
         let namespace = Namespace::new().expect("a namespace");
-        namespace
-            .tool(&["ip", "link", "set", "lo", "up"], "")
-            .expect("ip");
+        namespace.tool("ip link set lo up", "").expect("ip");
         let captured = namespace.run(|| {
             let capture = Capture::begin(vec![Needles::of(VALUE)])?;
             let to = UdpSocket::bind("127.0.0.1:0")?;

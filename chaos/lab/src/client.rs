@@ -16,6 +16,7 @@ use bulkhead_identity::{Bundle, Credentials, Identity};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::{ChangeResponse, ClusterStatus, CreateSecretRequest};
+use data_encoding::HEXLOWER;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
@@ -175,20 +176,14 @@ impl Managers {
     /// # Errors
     /// Where an address is none.
     pub fn new(operator: Operator, endpoints: Vec<String>) -> anyhow::Result<Self> {
-        let mut managers = Self {
-            version: operator.version(),
-            controls: Vec::new(),
+        let version = operator.version();
+        let controls = endpoints.iter().map(|at| operator.control(at));
+        Ok(Self {
+            controls: controls.collect::<anyhow::Result<_>>()?,
+            version,
             operator,
             endpoints,
-        };
-        managers.connect()?;
-        Ok(managers)
-    }
-
-    fn connect(&mut self) -> anyhow::Result<()> {
-        let controls = self.endpoints.iter().map(|at| self.operator.control(at));
-        self.controls = controls.collect::<anyhow::Result<_>>()?;
-        Ok(())
+        })
     }
 
     /// How many there are.
@@ -211,10 +206,8 @@ impl Managers {
     /// # Errors
     /// Where its address is none.
     pub fn control(&mut self, at: usize) -> anyhow::Result<Control> {
-        let version = self.operator.version();
-        if version != self.version {
-            self.version = version;
-            self.connect()?;
+        if self.version != self.operator.version() {
+            *self = Self::new(self.operator.clone(), self.endpoints.clone())?;
         }
         Ok(self.controls[at].clone())
     }
@@ -232,11 +225,10 @@ pub fn new_id() -> anyhow::Result<Vec<u8>> {
 /// A new secret with these bytes; its ids are chosen here, so it may be sent again.
 pub fn secret(value: Vec<u8>) -> anyhow::Result<CreateSecretRequest> {
     let id = new_id()?;
-    let digits: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
     Ok(CreateSecretRequest {
         request_id: new_id()?,
+        name: format!("b{}", HEXLOWER.encode(&id)),
         secret_id: id,
-        name: format!("b{digits}"),
         value,
         ..Default::default()
     })

@@ -6,6 +6,7 @@
 //! call that goes past the vDSO sees the right time.
 
 use std::fs::{self, File};
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::thread::yield_now;
 
@@ -14,7 +15,7 @@ use nix::sys::signal::Signal;
 use object::read::elf::ElfFile64;
 use object::{Endianness, Object as _, ObjectSymbol as _};
 
-use crate::machine::send;
+use crate::system::{mappings, send};
 
 /// More than a vDSO has.
 const MOST: u64 = 1 << 20;
@@ -27,15 +28,12 @@ const TRIES: usize = 1_000;
 /// The process is gone, or is not this user's to change; the machine is not of a kind whose code is known here.
 pub fn set(pid: u32, offset: i32) -> anyhow::Result<bool> {
     let wanted = patches(offset)?;
-    let Some(start) = mapped(pid)?.map(|(start, _)| start) else {
+    let Some(Range { start, .. }) = vdso(pid)? else {
         return Ok(false); // it has no vDSO: it is ending, or a thread of the kernel
     };
     let path = format!("/proc/{pid}/mem");
-    let memory = File::options()
-        .read(true)
-        .write(true)
-        .open(&path)
-        .with_context(|| format!("could not open {path}"))?;
+    let memory = File::options().read(true).write(true).open(&path);
+    let memory = memory.with_context(|| format!("could not open {path}"))?;
     let mut differing = Vec::new();
     for piece in wanted {
         let mut present = vec![0; piece.code.len()];
@@ -111,81 +109,58 @@ pub fn possible() -> anyhow::Result<()> {
     patches(0).map(drop)
 }
 
-/// Where a process has its vDSO: first byte, and the one after the last.
-fn mapped(pid: u32) -> anyhow::Result<Option<(u64, u64)>> {
-    let path = format!("/proc/{pid}/maps");
-    let maps = fs::read_to_string(&path).with_context(|| format!("could not read {path}"))?;
-    Ok(parse_maps(&maps))
-}
-
-fn parse_maps(maps: &str) -> Option<(u64, u64)> {
-    let line = maps.lines().find(|line| line.ends_with("[vdso]"))?;
-    let (start, end) = line.split_whitespace().next()?.split_once('-')?;
-    let number = |text| u64::from_str_radix(text, 16).ok();
-    Some((number(start)?, number(end)?))
+/// Where a process has its vDSO.
+fn vdso(pid: u32) -> anyhow::Result<Option<Range<u64>>> {
+    let all = mappings(pid).with_context(|| format!("could not read /proc/{pid}/maps"))?;
+    Ok(all.into_iter().find(|it| it.name == "[vdso]").map(|it| it.range))
 }
 
 /// This process's own vDSO, which is everybody's and never changed.
 fn image() -> anyhow::Result<Vec<u8>> {
-    let (start, end) = mapped(std::process::id())?.context("this kernel has no vDSO")?;
+    let Range { start, end } = vdso(std::process::id())?.context("this kernel has no vDSO")?;
     ensure!(end - start <= MOST, "this kernel's vDSO is of an unknown kind");
     let mut image = vec![0; usize::try_from(end - start)?];
     File::open("/proc/self/mem")?.read_exact_at(&mut image, start)?;
     Ok(image)
 }
 
-/// A function that is written over: its name, and what it is then.
-type Patch = (&'static str, fn([u8; 4]) -> Vec<u8>);
-
-/// The functions of the vDSO that tell the wall clock. Each asks the kernel by the system call of its name, whose arguments
-/// are where the function's own are, and adds to the seconds.
-#[cfg(target_arch = "x86_64")]
-const PATCHES: &[Patch] = &[
-    ("__vdso_clock_gettime", |offset| {
-        let mut code = vec![
-            0xb8, 0xe4, 0, 0, 0, // mov eax, SYS_clock_gettime
-            0x0f, 0x05, // syscall
-            0x85, 0xff, // test edi, edi (CLOCK_REALTIME)
-            0x74, 0x05, // je the addition
-            0x83, 0xff, 0x05, // cmp edi, CLOCK_REALTIME_COARSE
-            0x75, 0x07, // jne the end
-            0x48, 0x81, 0x06, // add qword [rsi], offset
-        ];
-        code.extend(offset);
-        code.push(0xc3); // ret
-        code
-    }),
-    ("__vdso_gettimeofday", |offset| {
-        let mut code = vec![
-            0xb8, 0x60, 0, 0, 0, // mov eax, SYS_gettimeofday
-            0x0f, 0x05, // syscall
-            0x48, 0x85, 0xff, // test rdi, rdi
-            0x74, 0x07, // je the end
-            0x48, 0x81, 0x07, // add qword [rdi], offset
-        ];
-        code.extend(offset);
-        code.push(0xc3);
-        code
-    }),
-    ("__vdso_time", |offset| {
-        let mut code = vec![
-            0xb8, 0xc9, 0, 0, 0, // mov eax, SYS_time
-            0x0f, 0x05, // syscall
-            0x48, 0x05, // add rax, offset
-        ];
-        code.extend(offset);
-        code.extend([
-            0x48, 0x85, 0xff, // test rdi, rdi
-            0x74, 0x03, // je the end
-            0x48, 0x89, 0x07, // mov [rdi], rax
-            0xc3,
-        ]);
-        code
-    }),
-];
-
-#[cfg(not(target_arch = "x86_64"))]
-const PATCHES: &[Patch] = &[];
+/// The new code of each function of the vDSO that tells the wall clock, by its name. Each asks the kernel by the system call of
+/// its name, whose arguments are where the function's own are, and adds the offset to the seconds. It is code for x86-64.
+fn replacements(offset: i32) -> [(&'static str, Vec<u8>); 3] {
+    let [a, b, c, d] = offset.to_le_bytes();
+    let clock_gettime = vec![
+        0xb8, 0xe4, 0, 0, 0, // mov eax, SYS_clock_gettime
+        0x0f, 0x05, // syscall
+        0x85, 0xff, // test edi, edi (CLOCK_REALTIME)
+        0x74, 0x05, // je the addition
+        0x83, 0xff, 0x05, // cmp edi, CLOCK_REALTIME_COARSE
+        0x75, 0x07, // jne the end
+        0x48, 0x81, 0x06, a, b, c, d,    // add qword [rsi], offset
+        0xc3, // ret
+    ];
+    let gettimeofday = vec![
+        0xb8, 0x60, 0, 0, 0, // mov eax, SYS_gettimeofday
+        0x0f, 0x05, // syscall
+        0x48, 0x85, 0xff, // test rdi, rdi
+        0x74, 0x07, // je the end
+        0x48, 0x81, 0x07, a, b, c, d,    // add qword [rdi], offset
+        0xc3, // ret
+    ];
+    let time = vec![
+        0xb8, 0xc9, 0, 0, 0, // mov eax, SYS_time
+        0x0f, 0x05, // syscall
+        0x48, 0x05, a, b, c, d, // add rax, offset
+        0x48, 0x85, 0xff, // test rdi, rdi
+        0x74, 0x03, // je the end
+        0x48, 0x89, 0x07, // mov [rdi], rax
+        0xc3, // ret
+    ];
+    [
+        ("__vdso_clock_gettime", clock_gettime),
+        ("__vdso_gettimeofday", gettimeofday),
+        ("__vdso_time", time),
+    ]
+}
 
 /// A function of the vDSO: where it is and how long, from the vDSO's first byte on, and what it shall begin with.
 struct Piece {
@@ -196,16 +171,15 @@ struct Piece {
 
 /// What has to stand where in the vDSO for this offset.
 fn patches(offset: i32) -> anyhow::Result<Vec<Piece>> {
-    if PATCHES.is_empty() {
+    if !cfg!(target_arch = "x86_64") {
         bail!("a wrong clock is possible on x86-64 alone");
     }
     let image = image()?;
     let file = ElfFile64::<Endianness>::parse(&*image).context("this kernel's vDSO cannot be read")?;
     let mut patches = Vec::new();
-    for (name, code) in PATCHES {
+    for (name, code) in replacements(offset) {
         let symbol = file.dynamic_symbols().find(|it| it.name() == Ok(name));
         let symbol = symbol.with_context(|| format!("this kernel's vDSO has no {name}"))?;
-        let code = code(offset.to_le_bytes());
         ensure!(
             code.len() as u64 <= symbol.size(),
             "{name} of this kernel's vDSO is too short to be replaced"
@@ -226,13 +200,6 @@ fn patches(offset: i32) -> anyhow::Result<Vec<Piece>> {
 mod tests {
     use super::*;
     use crate::testing::Shell;
-
-    #[test]
-    fn the_vdso_is_found_among_the_mappings() {
-        let maps = "7ff0-7ff8 r--p 0 00:00 0 [vvar]\n7ff8-7ffa r-xp 0 00:00 0 [vdso]\n";
-        assert_eq!(parse_maps(maps), Some((0x7ff8, 0x7ffa)));
-        assert_eq!(parse_maps("7ff0-7ff8 r--p 0 00:00 0 [vvar]\n"), None);
-    }
 
     /// Bash tells the time by all three functions, one after the other, depending on its version; `date` by the first.
     #[test]

@@ -3,11 +3,11 @@
 //! Limits of another process are changed by `prlimit(1)`, which runs as that process's user: root may only with
 //! `CAP_SYS_RESOURCE` (`getrlimit(2)`).
 
-use std::fs;
 use std::os::unix::process::CommandExt as _;
-use std::process::Command;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
+
+use crate::{system, tool};
 
 /// How many descriptors a process may have: its soft limit.
 ///
@@ -33,32 +33,15 @@ pub fn limit(pid: u32, descriptors: u64) -> anyhow::Result<()> {
 /// # Errors
 /// As [`limit_of`].
 pub fn exhaust(pid: u32) -> anyhow::Result<()> {
-    let open = fs::read_dir(format!("/proc/{pid}/fd"))
-        .with_context(|| format!("process {pid} is gone"))?
-        .count();
-    limit(pid, open as u64)
+    let open = system::open_descriptors(pid).with_context(|| format!("process {pid} is gone"))?;
+    limit(pid, open)
 }
 
 fn prlimit(pid: u32, words: &[&str]) -> anyhow::Result<String> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let id = |name: &str| -> Option<u32> {
-        let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-        line.split_whitespace().next()?.parse().ok()
-    };
-    let (uid, gid) = id("Uid:").zip(id("Gid:")).context("a process without a user")?;
-    let output = Command::new("prlimit")
-        .args(["--pid", &pid.to_string()])
-        .args(words)
-        .uid(uid)
-        .gid(gid)
-        .output()
-        .context("could not run prlimit, of util-linux")?;
-    ensure!(
-        output.status.success(),
-        "prlimit: {}",
-        String::from_utf8_lossy(&output.stderr).trim()
-    );
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    let id = |name| system::status_field(pid, name).with_context(|| format!("process {pid} is gone"));
+    let mut command = tool::command(&["prlimit", "--pid", &pid.to_string()]);
+    command.args(words).uid(id("Uid:")?).gid(id("Gid:")?);
+    tool::run(command, "")
 }
 
 #[cfg(test)]

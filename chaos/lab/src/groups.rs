@@ -4,18 +4,18 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use nix::sys::signal::Signal;
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
 use crate::GRACE;
-use crate::machine::send;
+use crate::system::send;
 
 /// The control groups that a launcher made for its data folder.
 pub fn groups_of(data: &Path) -> Vec<PathBuf> {
     let hash = Sha256::digest(data.as_os_str().as_encoded_bytes());
-    let name: String = hash[..4].iter().map(|byte| format!("{byte:02x}")).collect();
-    let name = format!("bulkhead-{name}");
+    let name = format!("bulkhead-{}", HEXLOWER.encode(&hash[..4]));
     let (mut found, mut folders) = (Vec::new(), vec![PathBuf::from("/sys/fs/cgroup")]);
     while let Some(folder) = folders.pop() {
         for child in folders_in(&folder) {

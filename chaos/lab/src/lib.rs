@@ -14,12 +14,11 @@ pub mod scan;
 pub mod system;
 #[cfg(test)]
 mod testing;
+pub mod tool;
 
 use std::fs;
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -27,22 +26,21 @@ use bulkhead_proto::wire::{
     ClusterStatus, GetClusterStatusRequest, Kind, ListRequest, Node, NodeStatus, Role,
 };
 use futures::future::try_join_all;
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 use tokio::time::Instant;
 
 use client::{Control, Operator, until};
 pub use groups::{claims_of, groups_of, remove_claims, remove_groups};
-pub use machine::{Machine, send, supervisors};
-use namespace::{Namespace, Switch};
+pub use machine::Machine;
+use namespace::Switch;
+pub use system::{send, supervisors};
 
 /// Everything that is waited for comes far sooner; what takes longer is an error.
 pub const WAIT: Duration = Duration::from_secs(30);
 /// How long programs get to end when they are asked to.
 const GRACE: Duration = Duration::from_secs(8);
-/// The first manager's user; nobody's account.
-const FIRST_UID: u32 = 77_001;
 /// The port of every manager.
 pub const PORT: u16 = 7443;
 
@@ -67,23 +65,7 @@ pub enum Network {
     /// Each on an address of this machine's loopback device, below these three numbers.
     Loopback(String),
     /// Each in a network namespace of its own.
-    Namespaces(Arc<Switch>),
-}
-
-impl Network {
-    fn address(&self, host: u8) -> String {
-        match self {
-            Self::Loopback(subnet) => format!("{subnet}.{host}:{PORT}"),
-            Self::Namespaces(switch) => format!("{}:{PORT}", switch.address(host)),
-        }
-    }
-
-    fn namespace(&self, host: u8) -> anyhow::Result<Option<Arc<Namespace>>> {
-        match self {
-            Self::Loopback(_) => Ok(None),
-            Self::Namespaces(switch) => switch.connect(host).map(Some),
-        }
-    }
+    Namespaces(Switch),
 }
 
 impl Place {
@@ -134,52 +116,28 @@ impl Lab {
             folder,
         };
         for number in 1..=managers {
-            lab.managers.push(lab.machine(Role::Manager, number, number)?);
+            let manager = Machine::new(&lab.place, Role::Manager, number, number)?;
+            lab.managers.push(manager);
         }
         for number in 1..=workers {
-            lab.workers
-                .push(lab.machine(Role::Worker, number, managers + number)?);
+            let worker = Machine::new(&lab.place, Role::Worker, number, managers + number)?;
+            lab.workers.push(worker);
         }
         let start = Instant::now();
-        for machine in lab.managers.iter_mut().chain(&mut lab.workers) {
-            machine.start(&lab.place)?;
-        }
+        lab.machines_mut().try_for_each(Machine::start)?;
         lab.form().await?;
         lab.ready().await?;
         Ok((lab, start.elapsed()))
     }
 
-    fn machine(&self, role: Role, number: u8, host: u8) -> anyhow::Result<Machine> {
-        let noun = match role {
-            Role::Manager => "manager",
-            _ => "worker",
-        };
-        let name = format!("{noun}-{number}");
-        let folder = self.path().join(&name);
-        let mut uid = None;
-        if role == Role::Manager {
-            fs::DirBuilder::new().mode(0o700).create(&folder)?;
-            if geteuid().is_root() {
-                let own = FIRST_UID + u32::from(number);
-                if let Some(bytes) = self.place.disk {
-                    let options = format!("size={bytes},mode=0700");
-                    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-                    mount(Some("tmpfs"), &folder, Some("tmpfs"), flags, Some(&*options))
-                        .with_context(|| format!("no disk in memory for {name}"))?;
-                }
-                chown(&folder, Some(own), Some(own))?;
-                uid = Some(own);
-            }
-        }
-        Ok(Machine {
-            address: self.place.network.address(host),
-            namespace: self.place.network.namespace(host)?,
-            name,
-            role,
-            folder,
-            uid,
-            child: None,
-        })
+    /// All nodes, managers first.
+    pub fn machines(&self) -> impl Iterator<Item = &Machine> {
+        self.managers.iter().chain(&self.workers)
+    }
+
+    /// All nodes, managers first.
+    pub fn machines_mut(&mut self) -> impl Iterator<Item = &mut Machine> {
+        self.managers.iter_mut().chain(&mut self.workers)
     }
 
     /// The folder that holds everything of it.
@@ -190,43 +148,36 @@ impl Lab {
     /// `init` at the first manager, tickets, and all joins at once.
     async fn form(&mut self) -> anyhow::Result<()> {
         let (first, others) = self.managers.split_first().context("no manager")?;
-        listens(first).await?;
-        let address = first.address.clone();
-        let socket = first.socket();
-        let socket = socket.to_string_lossy();
-        let init = ["cluster", "init", "--socket", &*socket, "--listen", &address];
-        let named = ["--advertise", &address, "--name", &first.name, "--lab"];
-        self.bulkhead(&[&init[..], &named].concat()).await?;
+        self.enter(first, &["init", "--lab"]).await?;
         let key = self.path().join("config/bulkhead/contexts/default/key");
-        let operator = Operator::load(&key)?;
+        self.operator = Some(Operator::load(&key)?);
 
         let mut joins = Vec::new();
         for (role, machines) in [("manager", others), ("worker", &self.workers)] {
             if machines.is_empty() {
                 continue;
             }
-            let ticket = self.ticket(role, machines.len()).await?;
-            let file = self.path().join(format!("{role}.ticket"));
-            fs::write(&file, ticket)?;
-            for machine in machines {
-                joins.push(self.join(machine, file.clone(), &address));
-            }
+            let file = format!("{}/{role}.ticket", self.path().display());
+            fs::write(&file, self.ticket(role, machines.len()).await?)?;
+            joins.extend(machines.iter().map(|machine| (machine, file.clone())));
         }
-        try_join_all(joins).await?;
-        self.operator = Some(operator);
-        Ok(())
+        let join = async |(machine, ticket): (&Machine, String)| {
+            self.enter(machine, &["join", "--ticket-file", &ticket, &first.address])
+                .await
+        };
+        try_join_all(joins.into_iter().map(join)).await.map(drop)
     }
 
-    async fn join(&self, machine: &Machine, ticket: PathBuf, to: &str) -> anyhow::Result<()> {
-        listens(machine).await?;
-        let (socket, ticket) = (machine.socket(), ticket.to_string_lossy().into_owned());
+    /// Runs `cluster init` or `cluster join` at a node, as soon as its program listens on its socket.
+    async fn enter(&self, machine: &Machine, verb: &[&str]) -> anyhow::Result<()> {
+        let (socket, what) = (machine.socket(), format!("{} waits on its socket", machine.name));
+        until(&what, WAIT, async || socket.exists()).await?;
         let socket = socket.to_string_lossy();
-        let mut line = vec!["cluster", "join", "--socket", &*socket, "--ticket-file", &ticket];
+        let mut line = [&["cluster"], verb, &["--socket", &socket]].concat();
         if machine.role == Role::Manager {
             line.extend(["--listen", &machine.address, "--advertise", &machine.address]);
             line.extend(["--name", &machine.name]);
         }
-        line.push(to);
         self.bulkhead(&line).await.map(drop)
     }
 
@@ -242,16 +193,13 @@ impl Lab {
     pub fn words(&self) -> anyhow::Result<Vec<String>> {
         let config = format!("XDG_CONFIG_HOME={}", self.path().join("config").display());
         let program = self.place.program("bulkhead")?.display().to_string();
-        let words = [
-            "env",
-            "-u",
-            "BULKHEAD_CONTEXT",
-            "-u",
-            "BULKHEAD_SOCKET",
-            &config,
-            &program,
-        ];
-        Ok(words.map(str::to_owned).to_vec())
+        let mut words = Vec::from_iter(
+            "env -u BULKHEAD_CONTEXT -u BULKHEAD_SOCKET"
+                .split(' ')
+                .map(String::from),
+        );
+        words.extend([config, program]);
+        Ok(words)
     }
 
     /// Runs it; its output.
@@ -259,21 +207,7 @@ impl Lab {
     /// # Errors
     /// Where the command fails: with what it said.
     pub async fn bulkhead(&self, line: &[&str]) -> anyhow::Result<String> {
-        let words = self.words()?;
-        let output = tokio::process::Command::new(&words[0])
-            .args(&words[1..])
-            .args(line)
-            .stdin(Stdio::null())
-            .kill_on_drop(true)
-            .output()
-            .await?;
-        anyhow::ensure!(
-            output.status.success(),
-            "`bulkhead {}` failed: {}",
-            line.join(" "),
-            String::from_utf8_lossy(&output.stderr).trim()
-        );
-        Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+        Ok(tool::output(&self.words()?, line).await?.trim().to_owned())
     }
 
     /// A ticket for so many nodes.
@@ -288,10 +222,7 @@ impl Lab {
     /// The image of the probe, stored under this name.
     pub async fn pack_probe(&self, tag: &str) -> anyhow::Result<()> {
         let probe = self.place.program("bulkhead-probe")?;
-        let entry = "/bin/bulkhead-probe";
-        let line = ["image", "pack", &probe.to_string_lossy(), "-t", tag];
-        let entry = ["--entrypoint", entry, "--entrypoint", "serve"];
-        self.bulkhead(&[&line[..], &entry].concat()).await.map(drop)
+        pack_probe(&self.words()?, &probe.to_string_lossy(), tag).await
     }
 
     pub fn operator(&self) -> anyhow::Result<&Operator> {
@@ -347,32 +278,24 @@ impl Lab {
         }
         bail!("no manager leads")
     }
+}
 
-    /// Ends what runs, asked first, and what is left of it.
-    fn end(&mut self) {
-        let mut all: Vec<&mut Machine> = self.workers.iter_mut().chain(&mut self.managers).collect();
-        for machine in &mut all {
-            if let Ok(pid) = machine.pid() {
-                send(pid, Signal::SIGTERM);
-            }
+impl Drop for Lab {
+    /// Asks all programs to end, kills those that do not, and removes what they leave.
+    fn drop(&mut self) {
+        for pid in self.workers.iter().chain(&self.managers).flat_map(Machine::pid) {
+            send(pid, Signal::SIGTERM);
         }
         let end = Instant::now() + GRACE;
-        for machine in all {
-            let Some(mut child) = machine.child.take() else {
-                continue;
-            };
-            while let Ok(None) = child.try_wait() {
-                if Instant::now() >= end {
-                    let _ = child.kill(); // it ended just now, or it does now
-                    let _ = child.wait();
-                    break;
-                }
+        for machine in self.machines_mut() {
+            while machine.is_up() && matches!(machine.ended(), Ok(None)) && Instant::now() < end {
                 #[expect(clippy::disallowed_methods, reason = "a destructor cannot await")]
                 std::thread::sleep(Duration::from_millis(5));
             }
+            let _ = machine.kill(); // it fails for one that has ended
         }
         // Tasks outlive their launcher on purpose. Their supervisors hold this folder open.
-        for pid in machine::supervisors(self.path()) {
+        for pid in supervisors(self.path()) {
             send(pid, Signal::SIGKILL);
         }
         for worker in &self.workers {
@@ -387,20 +310,13 @@ impl Lab {
     }
 }
 
-impl Drop for Lab {
-    fn drop(&mut self) {
-        self.end();
-    }
-}
-
-async fn listens(machine: &Machine) -> anyhow::Result<()> {
-    let socket = machine.socket();
-    until(
-        &format!("{} waits on its socket", machine.name),
-        WAIT,
-        async || socket.exists(),
-    )
-    .await
+/// Stores the program `probe` as an image with this tag, through the `bulkhead` command that has these words.
+pub async fn pack_probe(bulkhead: &[String], probe: &str, tag: &str) -> anyhow::Result<()> {
+    let pack = ["image", "pack", probe, "-t", tag];
+    let entry = ["--entrypoint", "/bin/bulkhead-probe", "--entrypoint", "serve"];
+    tool::output(bulkhead, &[&pack[..], &entry].concat())
+        .await
+        .map(drop)
 }
 
 /// What the cluster says of itself.

@@ -1,38 +1,84 @@
-//! One node's program: started, asked to end, killed, stopped for a while.
+//! One node of a lab: its folder and address, and its program, which can be started, stopped and killed.
 
 use std::fs;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::{DirBuilderExt as _, chown};
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Arc;
 
 use anyhow::Context as _;
 use bulkhead_proto::wire::Role;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::mount::{MsFlags, mount};
+use nix::sys::signal::Signal;
+use nix::unistd::geteuid;
 
 use crate::client::until;
 use crate::namespace::Namespace;
-use crate::{Place, WAIT, system};
+use crate::system::{self, send};
+use crate::{Network, PORT, Place, WAIT};
+
+/// Managers run as the users after this one, which are nobody's accounts.
+const FIRST_UID: u32 = 77_001;
 
 /// One node: a program, its folder and address.
 #[derive(Debug)]
 pub struct Machine {
     /// As the cluster knows it.
     pub name: String,
+    pub ip: Ipv4Addr,
     /// IP and port.
     pub address: String,
     /// What the cluster has it do.
     pub role: Role,
-    /// What it keeps.
+    /// Its data folder.
     pub folder: PathBuf,
-    pub(crate) uid: Option<u32>,
-    pub(crate) child: Option<Child>,
-    /// Its network; the machine's own where there is none.
-    pub(crate) namespace: Option<Arc<Namespace>>,
+    /// Its network namespace; `None` if it is in the machine's own network.
+    pub namespace: Option<Namespace>,
+    program: PathBuf,
+    uid: Option<u32>,
+    child: Option<Child>,
 }
 
 impl Machine {
+    /// Prepares the node with this number among those of its role. `host` is the last number of its address.
+    pub(crate) fn new(place: &Place, role: Role, number: u8, host: u8) -> anyhow::Result<Self> {
+        let (name, program) = match role {
+            Role::Manager => (format!("manager-{number}"), "bulkhead-manager"),
+            _ => (format!("worker-{number}"), "bulkhead-launcher"),
+        };
+        let folder = place.below.join(&name);
+        let program = place.program(program)?;
+        let (ip, namespace) = match &place.network {
+            Network::Loopback(subnet) => (format!("{subnet}.{host}").parse()?, None),
+            Network::Namespaces(switch) => switch.connect(host).map(|(ip, its)| (ip, Some(its)))?,
+        };
+        let uid = (role == Role::Manager && geteuid().is_root()).then(|| FIRST_UID + u32::from(number));
+        if role == Role::Manager {
+            fs::DirBuilder::new().mode(0o700).create(&folder)?;
+        }
+        if uid.is_some() {
+            if let Some(bytes) = place.disk {
+                let options = format!("size={bytes},mode=0700");
+                let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+                mount(Some("tmpfs"), &folder, Some("tmpfs"), flags, Some(&*options))
+                    .with_context(|| format!("no disk in memory for {name}"))?;
+            }
+            chown(&folder, uid, uid)?;
+        }
+        Ok(Self {
+            name,
+            ip,
+            address: format!("{ip}:{PORT}"),
+            role,
+            folder,
+            namespace,
+            program,
+            uid,
+            child: None,
+        })
+    }
+
     /// The program's process: of a worker, the launcher's.
     ///
     /// # Errors
@@ -55,69 +101,38 @@ impl Machine {
         }
     }
 
-    /// The program in the worker's place that the launcher started.
+    /// The file beside its folder into which its programs log.
+    pub fn log(&self) -> PathBuf {
+        self.folder.with_extension("log")
+    }
+
+    /// The process of a program that the launcher started, such as `bulkhead-worker`.
     ///
     /// # Errors
     /// Where there is none.
-    pub fn agent(&self) -> anyhow::Result<u32> {
-        self.below("bulkhead-worker")
+    pub fn pid_of(&self, program: &str) -> anyhow::Result<u32> {
+        let found = system::find(program, system::tree(self.pid()?));
+        found.with_context(|| format!("{} has no {program}", self.name))
     }
 
-    /// The program that carries calls and published ports.
+    /// Starts its program.
     ///
     /// # Errors
-    /// Where there is none.
-    pub fn proxy(&self) -> anyhow::Result<u32> {
-        self.below("bulkhead-proxy")
-    }
-
-    fn below(&self, program: &str) -> anyhow::Result<u32> {
-        let is_meant = |pid: &u32| {
-            fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.trim() == program)
-        };
-        let mut below = system::tree(self.pid()?).into_iter();
-        below
-            .find(is_meant)
-            .with_context(|| format!("{} has no {program}", self.name))
-    }
-
-    /// The network that it is in; nothing: this machine's own.
-    pub fn namespace(&self) -> Option<&Arc<Namespace>> {
-        self.namespace.as_ref()
-    }
-
-    /// Starts its program, whose output goes into a log beside its folder.
-    ///
-    /// # Errors
-    /// Where the program is missing or does not start.
-    pub fn start(&mut self, place: &Place) -> anyhow::Result<()> {
-        let log = fs::File::options()
-            .create(true)
-            .append(true)
-            .open(place.below.join(format!("{}.log", self.name)))?;
-        let mut command = match self.role {
-            Role::Manager => {
-                let mut command = Command::new(place.program("bulkhead-manager")?);
-                command.arg("--data").arg(&self.folder);
-                command
-            }
-            _ => {
-                let mut command = Command::new(place.program("bulkhead-launcher")?);
-                let ip = self.address.split(':').next().unwrap_or_default();
-                command.arg("--data").arg(&self.folder);
-                command.args(["--", "--publish-address", ip, "--name", &self.name]);
-                command
-            }
-        };
+    /// Where the program does not start.
+    pub fn start(&mut self) -> anyhow::Result<()> {
+        let log = fs::File::options().create(true).append(true).open(self.log())?;
+        let mut command = Command::new(&self.program);
+        command.arg("--data").arg(&self.folder);
+        if self.role != Role::Manager {
+            let ip = self.ip.to_string();
+            command.args(["--", "--publish-address", &ip, "--name", &self.name]);
+        }
         if let Some(uid) = self.uid {
             command.uid(uid).gid(uid);
         }
-        command
-            // Not in this program's group: an interrupt from the terminal is for this one, which then ends them in order.
-            .process_group(0)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log);
+        // Not in this program's group: an interrupt from the terminal is for this one, which then ends them in order.
+        command.process_group(0);
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let child = match &self.namespace {
             Some(namespace) => namespace.run(|| command.spawn()),
             None => command.spawn(),
@@ -132,28 +147,17 @@ impl Machine {
     /// Where it does not run, or does not end.
     pub async fn stop(&mut self) -> anyhow::Result<()> {
         send(self.pid()?, Signal::SIGTERM);
-        if let Some(mut child) = self.child.take() {
-            until(&format!("{} ends", self.name), WAIT, async || {
-                matches!(child.try_wait(), Ok(Some(_)))
-            })
-            .await?;
-        }
-        Ok(())
+        let what = format!("{} ends", self.name);
+        until(&what, WAIT, async || matches!(self.ended(), Ok(Some(_)))).await
     }
 
-    /// How its program ended, where it did so by itself; it is down then.
+    /// How its program ended, if it just did; it is down then.
     ///
     /// # Errors
     /// Where the system does not say.
     pub fn ended(&mut self) -> anyhow::Result<Option<ExitStatus>> {
-        let Some(child) = &mut self.child else {
-            return Ok(None);
-        };
-        let status = child.try_wait()?;
-        if status.is_some() {
-            self.child = None;
-        }
-        Ok(status)
+        let status = self.child.as_mut().map_or(Ok(None), Child::try_wait)?;
+        Ok(status.inspect(|_| self.child = None))
     }
 
     /// Every process of the node: its program, what is below it, and the tasks that outlived an earlier one.
@@ -161,24 +165,8 @@ impl Machine {
     /// # Errors
     /// Where it does not run.
     pub fn processes(&self) -> anyhow::Result<Vec<u32>> {
-        let mut pids = system::tree(self.pid()?);
-        for supervisor in supervisors(&self.folder) {
-            pids.extend(system::tree(supervisor));
-        }
-        pids.sort_unstable();
-        pids.dedup();
-        Ok(pids)
-    }
-
-    /// Stops all of the node for a while, or lets it go on.
-    ///
-    /// # Errors
-    /// Where it does not run.
-    pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
-        for pid in self.processes()? {
-            send(pid, signal);
-        }
-        Ok(())
+        let roots = [self.pid()?].into_iter().chain(system::supervisors(&self.folder));
+        Ok(system::trees(roots))
     }
 
     /// Ends it as a loss of power does: the program, everything below it and its tasks, at once.
@@ -186,32 +174,12 @@ impl Machine {
     /// # Errors
     /// Where it does not run.
     pub fn kill(&mut self) -> anyhow::Result<()> {
-        self.signal(Signal::SIGKILL)?;
+        for pid in self.processes()? {
+            send(pid, Signal::SIGKILL);
+        }
         if let Some(mut child) = self.child.take() {
             child.wait()?;
         }
         Ok(())
     }
-}
-
-/// Sends a signal to a process, which may have ended already.
-pub fn send(pid: u32, signal: Signal) {
-    let _ = kill(Pid::from_raw(pid.cast_signed()), signal); // to nobody, then
-}
-
-/// The supervisors of the tasks below a folder: they outlive their launcher on purpose, and hold the folder open.
-pub fn supervisors(folder: &Path) -> Vec<u32> {
-    let holds = |pid: &u32| {
-        // By its first word: it is executed from memory, and newer kernels (since 6.14) name it after that.
-        let words = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        if words.split(|byte| *byte == 0).next() != Some(b"bulkhead-supervisor") {
-            return false;
-        }
-        let Ok(open) = fs::read_dir(format!("/proc/{pid}/fd")) else {
-            return false;
-        };
-        open.flatten()
-            .any(|entry| fs::read_link(entry.path()).is_ok_and(|target| target.starts_with(folder)))
-    };
-    system::processes().into_iter().filter(holds).collect()
 }

@@ -5,17 +5,17 @@
 use std::fs::File;
 use std::io;
 use std::net::Ipv4Addr;
-use std::process::{Command, Output, Stdio};
-use std::sync::Arc;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 
+use crate::tool;
+
 /// The bridge, in the namespace of whoever made it.
 const BRIDGE: &str = "lab";
-/// The address of whoever made it is the last but one.
-const OWN: u8 = 254;
+/// This program's address on the bridge. The network is in a namespace of its own, so it meets no other.
+pub const OWN_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 
 /// A network namespace. It lasts as long as this or a process in it.
 #[derive(Debug)]
@@ -52,13 +52,12 @@ impl Namespace {
         })
     }
 
-    /// Runs a tool in it, which reads `input`.
+    /// Runs a command line in it, which reads `input`.
     ///
     /// # Errors
     /// Where the tool is not installed, or fails: with what it said.
-    pub fn tool(&self, words: &[&str], input: &str) -> anyhow::Result<()> {
-        let output = self.run(|| feed(words, input));
-        succeeded(words, output)
+    pub fn tool(&self, line: &str, input: &str) -> anyhow::Result<()> {
+        self.run(|| Ok(here(line, input)))?
     }
 }
 
@@ -70,44 +69,9 @@ fn on_a_thread<T: Send>(what: impl FnOnce() -> io::Result<T> + Send) -> io::Resu
     })
 }
 
-fn feed(words: &[&str], input: &str) -> io::Result<Output> {
-    use std::io::Write as _;
-    let (program, arguments) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-    let mut child = Command::new(program)
-        .args(arguments)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()?;
-    if let Some(mut stdin) = child.stdin.take() {
-        stdin.write_all(input.as_bytes())?;
-    }
-    child.wait_with_output()
-}
-
-fn succeeded(words: &[&str], output: io::Result<Output>) -> anyhow::Result<()> {
-    let line = words.join(" ");
-    let output = output.map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => anyhow::anyhow!(
-            "`{}` is not installed; on Debian: apt-get install -y iproute2 nftables",
-            words.first().unwrap_or(&"")
-        ),
-        _ => anyhow::Error::new(error).context(format!("`{line}` could not be run")),
-    })?;
-    if !output.status.success() {
-        bail!(
-            "`{line}` failed: {}",
-            String::from_utf8_lossy(&output.stderr).trim()
-        );
-    }
-    Ok(())
-}
-
-/// A bridge in this program's own namespace, and the network of it.
-#[derive(Debug)]
-pub struct Switch {
-    subnet: [u8; 3],
-}
+/// A bridge in this program's own namespace, to which the namespaces of nodes are connected.
+#[derive(Debug, Clone)]
+pub struct Switch(());
 
 impl Switch {
     /// Takes this program into a network of its own, where nothing of the machine's is, with a bridge in it, and into a
@@ -116,58 +80,39 @@ impl Switch {
     ///
     /// # Errors
     /// Without root, or where `ip` is missing or fails.
-    pub fn make(subnet: [u8; 3]) -> anyhow::Result<Self> {
+    pub fn make() -> anyhow::Result<Self> {
         unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).context("namespaces need root")?;
         // What is mounted from here on is seen by what is started from here on alone, and gone with it.
         let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
         mount(None::<&str>, "/", None::<&str>, private, None::<&str>)
             .context("mounts cannot be made private")?;
-        let made = Self { subnet };
-        let own = format!("{}/24", made.address(OWN));
-        for line in [
-            "ip link set lo up".to_owned(),
-            format!("ip link add {BRIDGE} type bridge"),
-            format!("ip addr add {own} dev {BRIDGE}"),
-            format!("ip link set {BRIDGE} up"),
-        ] {
-            here(&line)?;
-        }
-        Ok(made)
+        here("ip link set lo up", "")?;
+        here(&format!("ip link add {BRIDGE} type bridge"), "")?;
+        here(&format!("ip addr add {OWN_ADDRESS}/24 dev {BRIDGE}"), "")?;
+        here(&format!("ip link set {BRIDGE} up"), "")?;
+        Ok(Self(()))
     }
 
-    /// The address of a host by its last number.
-    pub fn address(&self, host: u8) -> Ipv4Addr {
-        let [a, b, c] = self.subnet;
-        Ipv4Addr::new(a, b, c, host)
-    }
-
-    /// This program's own.
-    pub fn own_address(&self) -> Ipv4Addr {
-        self.address(OWN)
-    }
-
-    /// A new host's namespace, connected to the bridge.
-    ///
-    /// # Errors
-    /// Where `ip` fails.
-    pub fn connect(&self, host: u8) -> anyhow::Result<Arc<Namespace>> {
+    /// Makes the namespace of a new host, by the last number of its address, and connects it to the bridge.
+    pub(crate) fn connect(&self, host: u8) -> anyhow::Result<(Ipv4Addr, Namespace)> {
         let namespace = Namespace::new().context("no network namespace can be made")?;
         let (own, port) = (std::process::id(), format!("lab{host}"));
-        let address = self.address(host);
-        for line in [
-            "ip link set lo up".to_owned(),
-            format!("ip link add eth0 type veth peer name {port} netns {own}"),
-            format!("ip addr add {address}/24 dev eth0"),
-            "ip link set eth0 up".to_owned(),
-        ] {
-            namespace.tool(&line.split(' ').collect::<Vec<_>>(), "")?;
-        }
-        here(&format!("ip link set {port} master {BRIDGE} up"))?;
-        Ok(Arc::new(namespace))
+        let [a, b, c, _] = OWN_ADDRESS.octets();
+        let address = Ipv4Addr::new(a, b, c, host);
+        namespace.tool("ip link set lo up", "")?;
+        namespace.tool(
+            &format!("ip link add eth0 type veth peer name {port} netns {own}"),
+            "",
+        )?;
+        namespace.tool(&format!("ip addr add {address}/24 dev eth0"), "")?;
+        namespace.tool("ip link set eth0 up", "")?;
+        here(&format!("ip link set {port} master {BRIDGE} up"), "")?;
+        Ok((address, namespace))
     }
 }
 
-fn here(line: &str) -> anyhow::Result<()> {
+/// Runs a command line in the namespace of this thread.
+fn here(line: &str, input: &str) -> anyhow::Result<()> {
     let words: Vec<&str> = line.split(' ').collect();
-    succeeded(&words, feed(&words, ""))
+    tool::run(tool::command(&words), input).map(drop)
 }

@@ -1,11 +1,13 @@
 //! Looking for a value where it must not be: in files, in the memory of processes, in bytes.
 
 use std::fs;
-use std::io::ErrorKind;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use data_encoding::{BASE64, HEXLOWER, HEXUPPER};
+
+use crate::system::{Mapping, mappings};
 
 /// Read at once; findings that lie across two reads are found by the overlap.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -78,35 +80,19 @@ impl Needles {
         }
     }
 
-    fn search_range(
-        &self,
-        file: &fs::File,
-        range: std::ops::Range<u64>,
-        place: &str,
-        found: &mut Vec<Finding>,
-    ) {
+    fn search_range(&self, file: &fs::File, range: Range<u64>, place: &str, found: &mut Vec<Finding>) {
         let mut buffer = vec![0; CHUNK_BYTES + OVERLAP_BYTES];
         let mut at = range.start;
         while at < range.end {
-            let wanted = usize::try_from(range.end - at)
-                .unwrap_or(usize::MAX)
-                .min(buffer.len());
+            let left = usize::try_from(range.end - at).unwrap_or(usize::MAX);
+            let wanted = left.min(buffer.len());
             // A page that cannot be read, as of a mapping that went, ends the range.
-            let Ok(read) = file.read_at(&mut buffer[..wanted], at) else {
-                return;
-            };
-            if read == 0 {
-                return;
-            }
+            let read = file.read_at(&mut buffer[..wanted], at).unwrap_or(0);
             self.search(&buffer[..read], at, place, found);
-            at += if read > OVERLAP_BYTES {
-                read - OVERLAP_BYTES
-            } else {
-                read
-            } as u64;
             if read <= OVERLAP_BYTES {
                 return;
             }
+            at += (read - OVERLAP_BYTES) as u64;
         }
     }
 }
@@ -133,37 +119,17 @@ pub fn files_below(folder: &Path, needles: &Needles) -> Vec<Finding> {
 /// # Errors
 /// Where the process is gone or cannot be read.
 pub fn memory_of(pid: i32, needles: &Needles) -> std::io::Result<Vec<Finding>> {
-    let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
+    let mappings = mappings(pid)?;
     let memory = fs::File::open(format!("/proc/{pid}/mem"))?;
     let mut found = Vec::new();
-    for line in maps.lines() {
-        let Some((range, writable, name)) = mapping(line) else {
-            return Err(ErrorKind::InvalidData.into());
-        };
-        let of_a_file = name.starts_with('/');
-        let special = ["[vvar]", "[vvar_vclock]", "[vsyscall]"].contains(&name);
-        if special || (of_a_file && !writable) {
-            continue;
+    for Mapping { range, modes, name } in mappings {
+        let special = ["[vvar]", "[vvar_vclock]", "[vsyscall]"].contains(&name.as_str());
+        let as_in_a_file = name.starts_with('/') && !modes.contains('w');
+        if modes.starts_with('r') && !special && !as_in_a_file {
+            needles.search_range(&memory, range, &format!("process {pid} {name}"), &mut found);
         }
-        needles.search_range(&memory, range, &format!("process {pid} {name}"), &mut found);
     }
     Ok(found)
-}
-
-/// Range, whether it can be written, and name of a line of `maps`; ranges that cannot be read are empty.
-fn mapping(line: &str) -> Option<(std::ops::Range<u64>, bool, &str)> {
-    let mut parts = line.split_ascii_whitespace();
-    let (from, to) = parts.next()?.split_once('-')?;
-    let modes = parts.next()?;
-    let name = parts.nth(3).unwrap_or_default();
-    let from = u64::from_str_radix(from, 16).ok()?;
-    let to = u64::from_str_radix(to, 16).ok()?;
-    let range = if modes.starts_with('r') {
-        from..to
-    } else {
-        from..from
-    };
-    Some((range, modes.contains('w'), name))
 }
 
 #[cfg(test)]

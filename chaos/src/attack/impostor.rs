@@ -54,8 +54,7 @@ pub(super) async fn former_manager_employs(ground: &mut Ground) -> Played {
         .add_service(DispatcherServer::new(impostor))
         .serve_with_incoming(connections);
     let serves = AbortOnDropHandle::new(tokio::spawn(serves));
-    let place = ground.lab.place().clone();
-    ground.lab.workers[at].start(&place)?;
+    ground.lab.workers[at].start()?;
     let mut control = ground.control(0)?;
     let mut is_back = async |limit| {
         let ready = until("it is ready", limit, async || {

@@ -11,8 +11,6 @@ use super::{Folders, minutes, nodes};
 use crate::live::{self, Campaign, Expect, Ground, Plan, Scenario, Service, must_be_there};
 use crate::report::Verdict;
 
-/// The network of clusters in namespaces: in one of its own, so it meets no other.
-const SUBNET: [u8; 3] = [10, 77, 0];
 /// Bytes of a manager's disk that can be filled.
 const DISK_BYTES: u64 = 256 << 20;
 
@@ -208,7 +206,7 @@ impl Run {
 fn run(campaign: Campaign) -> anyhow::Result<Verdict> {
     // Before there are threads: they would stay in the network that is left.
     let switch = match campaign.ground {
-        Ground::Namespaces { .. } => Some(Switch::make(SUBNET)?),
+        Ground::Namespaces { .. } => Some(Switch::make()?),
         Ground::Compose { .. } | Ground::Context { .. } => None,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()

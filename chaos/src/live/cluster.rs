@@ -3,11 +3,10 @@
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use bulkhead_lab::client::{Managers, Operator};
-use bulkhead_lab::namespace::{Namespace, Switch};
+use bulkhead_lab::namespace::{Namespace, OWN_ADDRESS, Switch};
 use bulkhead_lab::{Lab, Machine, Network, PORT, Place, groups_of, system};
 use bulkhead_proto::wire::Role;
 use nix::sys::signal::Signal;
@@ -125,7 +124,7 @@ impl Cluster {
             programs: programs.clone(),
             below: below.to_owned(),
             prefix: "cluster.",
-            network: Network::Namespaces(Arc::new(switch)),
+            network: Network::Namespaces(switch),
             disk: *disk,
         };
         journal.before(Undo::Remove {
@@ -152,7 +151,7 @@ impl Cluster {
     pub(super) fn own_address(&self) -> Option<Ipv4Addr> {
         match &self.hands {
             Hands::Lab(lab) => match &lab.place().network {
-                Network::Namespaces(switch) => Some(switch.own_address()),
+                Network::Namespaces(_) => Some(OWN_ADDRESS),
                 Network::Loopback(_) => None,
             },
             Hands::Compose(compose) => compose.gateway,
@@ -227,11 +226,11 @@ impl Cluster {
 
     /// Starts a node that was killed or stopped, where the journal did not.
     pub(super) async fn start(&mut self, at: usize) -> anyhow::Result<()> {
-        if let Some((machine, place)) = self.machine(at) {
+        if let Some((machine, _)) = self.machine(at) {
             if machine.is_up() {
                 machine.stop().await?;
             }
-            return machine.start(&place);
+            return machine.start();
         }
         self.look_again(at).await
     }
@@ -243,10 +242,7 @@ impl Cluster {
                 let alias = &self.nodes[at].name;
                 compose.disconnect(at, alias, journal).await.map(Some)
             }
-            _ => {
-                let down = ["ip", "link", "set", "eth0", "down"];
-                self.namespace(at)?.tool(&down, "").map(|()| None)
-            }
+            _ => self.tool(at, "ip link set eth0 down", "").map(|()| None),
         }
     }
 
@@ -254,7 +250,7 @@ impl Cluster {
     pub(super) async fn plug(&mut self, at: usize) -> anyhow::Result<()> {
         match self.hands {
             Hands::Compose(_) => self.look_again(at).await,
-            _ => self.namespace(at)?.tool(&["ip", "link", "set", "eth0", "up"], ""),
+            _ => self.tool(at, "ip link set eth0 up", ""),
         }
     }
 
@@ -341,18 +337,20 @@ impl Cluster {
         }
     }
 
-    /// The network that a node is in.
-    pub(super) fn namespace(&self, at: usize) -> anyhow::Result<Arc<Namespace>> {
+    /// Runs a command line in the network of a node.
+    pub(super) fn tool(&self, at: usize, line: &str, input: &str) -> anyhow::Result<()> {
         match &self.hands {
             Hands::Lab(lab) => {
                 let machine = lab.managers.iter().chain(&lab.workers).nth(at);
-                let namespace = machine.and_then(|machine| machine.namespace().cloned());
-                namespace.context("it has no network of its own")
+                let namespace = machine.and_then(|machine| machine.namespace.as_ref());
+                namespace
+                    .context("it has no network of its own")?
+                    .tool(line, input)
             }
             Hands::Compose(compose) => {
                 let pid = compose.pid(at)?;
                 anyhow::ensure!(pid > 0, "the container does not run");
-                Ok(Arc::new(Namespace::of(pid)?))
+                Namespace::of(pid)?.tool(line, input)
             }
             Hands::Dev(_) => bail!(
                 "the nodes of a local cluster have one network; use `live` without --target for partitions"

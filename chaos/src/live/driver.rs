@@ -587,7 +587,7 @@ impl<'a> Driver<'a> {
             if self.down.contains(&at) && matches!(self.cluster.hands, Hands::Compose(_)) {
                 continue; // it has no network now, and gets the rules with its next one
             }
-            self.cluster.namespace(at)?.tool(&["nft", "-f", "-"], &script)?;
+            self.cluster.tool(at, "nft -f -", &script)?;
             self.applied[at] = script;
         }
         Ok(())

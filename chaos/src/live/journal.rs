@@ -91,7 +91,7 @@ impl Undo {
                     return Ok(()); // its network went with it
                 }
                 let script = format!("table inet {TABLE} {{}}\ndelete table inet {TABLE}\n");
-                Namespace::of(pid)?.tool(&["nft", "-f", "-"], &script)
+                Namespace::of(pid)?.tool("nft -f -", &script)
             }
             Self::Process { pid, started, was } => {
                 let is_there = || system::started(*pid) == Some(*started);

@@ -24,13 +24,12 @@ pub(crate) async fn others(lab: &Lab, than: usize) -> anyhow::Result<Vec<Control
 
 /// Starts a node's program again and waits until the cluster is whole. Returns how long the program itself took to be ready.
 pub(crate) async fn revive(lab: &mut Lab, role: Role, at: usize) -> anyhow::Result<Duration> {
-    let place = lab.place().clone();
     let machine = match role {
         Role::Manager => &mut lab.managers[at],
         _ => &mut lab.workers[at],
     };
     let start = Instant::now();
-    machine.start(&place)?;
+    machine.start()?;
     until(&format!("{} is ready", machine.name), WAIT, async || {
         let mut local = LocalClient::new(local::connect(&machine.socket()));
         let asked = local.get_status(GetLocalStatusRequest {}).await;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_lab::system::{TICK, stat, tree};
+use bulkhead_lab::system::{TICK, stat, status_field, tree};
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -144,11 +144,8 @@ pub(crate) fn memory(pid: u32) -> anyhow::Result<Memory> {
 
 /// The most memory that a process had resident, in bytes.
 pub(crate) fn peak_memory(pid: u32) -> anyhow::Result<u64> {
-    let path = format!("/proc/{pid}/status");
-    let text = fs::read_to_string(&path).with_context(|| format!("could not read {path}"))?;
-    let line = text.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    let kib = line.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
-    Ok(kib.with_context(|| format!("{path} says no VmHWM"))? * 1024)
+    let kib: Option<u64> = status_field(pid, "VmHWM:");
+    Ok(kib.with_context(|| format!("/proc/{pid}/status says no VmHWM"))? * 1024)
 }
 
 /// Watches what of the machine programs take that are not below this one.

@@ -48,7 +48,8 @@ pub(super) async fn measure(
 
     let used = |proxies: usize| -> anyhow::Result<f64> {
         let workers = lab.workers.iter().take(proxies);
-        let memory = workers.map(|worker| anyhow::Ok(memory(worker.proxy()?)?.resident as f64));
+        let memory =
+            workers.map(|worker| anyhow::Ok(memory(worker.pid_of("bulkhead-proxy")?)?.resident as f64));
         memory.sum()
     };
     let mut rows = Vec::new();

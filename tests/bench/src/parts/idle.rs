@@ -37,7 +37,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     }
     let (mut workers, mut launchers) = (Vec::new(), Vec::new());
     for worker in &lab.workers {
-        workers.push(worker.agent()?);
+        workers.push(worker.pid_of("bulkhead-worker")?);
         launchers.push(worker.pid()?);
     }
     let kinds = [

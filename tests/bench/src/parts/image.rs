@@ -44,7 +44,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     for pid in [
         lab.managers[0].pid()?,
         lab.workers[0].pid()?,
-        lab.workers[0].agent()?,
+        lab.workers[0].pid_of("bulkhead-worker")?,
     ] {
         peak = peak.max(peak_memory(pid)?);
     }

@@ -1,0 +1,62 @@
+//! Runs other programs, and turns a failure into an error that quotes what the program said.
+
+use std::io::{self, Write as _};
+use std::process::{Command, Output, Stdio};
+
+use anyhow::Context as _;
+
+/// Builds a command from its words, of which the first is the program.
+pub fn command(words: &[impl AsRef<str>]) -> Command {
+    let mut words = words.iter().map(AsRef::as_ref);
+    let mut command = Command::new(words.next().unwrap_or_default());
+    command.args(words);
+    command
+}
+
+/// Runs a command that reads `input`, and returns what it printed. Blocks the thread meanwhile.
+pub fn run(mut command: Command, input: &str) -> anyhow::Result<String> {
+    command.stdin(Stdio::piped());
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let output = child.and_then(|mut child| {
+        if let Some(mut stdin) = child.stdin.take() {
+            stdin.write_all(input.as_bytes())?;
+        }
+        child.wait_with_output()
+    });
+    printed(&command, output)
+}
+
+/// Runs `program` with more arguments, and returns what it printed. Dropping the future kills the program.
+pub async fn output(program: &[impl AsRef<str>], arguments: &[&str]) -> anyhow::Result<String> {
+    let mut command = tokio::process::Command::from(command(program));
+    command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
+    let output = command.output().await;
+    printed(command.as_std(), output)
+}
+
+fn printed(command: &Command, output: io::Result<Output>) -> anyhow::Result<String> {
+    let name = command.get_program().to_string_lossy();
+    let install = match &*name {
+        "ip" | "nft" => "; on Debian: apt-get install -y iproute2 nftables",
+        "docker" | "docker-compose" => "; on Debian: apt-get install -y docker.io docker-compose",
+        "prlimit" => "; on Debian: apt-get install -y util-linux",
+        _ => "",
+    };
+    let output = output.with_context(|| format!("`{name}` could not be run{install}"))?;
+    let arguments: Vec<_> = command.get_args().map(|it| it.to_string_lossy()).collect();
+    let (line, said) = (arguments.join(" "), String::from_utf8_lossy(&output.stderr));
+    anyhow::ensure!(output.status.success(), "`{name} {line}` failed: {}", said.trim());
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tool_is_fed_and_its_failure_is_quoted() {
+        assert_eq!(run(command(&["cat"]), "fed").expect("it runs"), "fed");
+        let failed = run(command(&["sh", "-c", "echo no $((6 * 7)) >&2; false"]), "").expect_err("false");
+        assert!(failed.to_string().ends_with("failed: no 42"), "{failed}");
+    }
+}
