@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bulkhead_lab::client::{Control, Managers, new_id, secret};
 use bulkhead_proto::wire::{
-    Availability, CreateSecretRequest, CreateServiceRequest, Kind, Label, ListRequest, RemoveRequest,
+    Availability, ChangeResponse, CreateServiceRequest, Kind, Label, ListRequest, RemoveRequest,
     RotateRootRequest, Service, ServiceSpec, UpdateNodeRequest, UpdateServiceRequest,
 };
 use bulkhead_proto::{CODE_KEY, Code};
@@ -78,8 +78,13 @@ impl Client {
         self.dice.below(self.managers.count())
     }
 
-    /// Sends a change to one manager after the other until it is answered.
-    pub(crate) async fn change<T, F>(&mut self, each: Duration, send: impl Fn(Control) -> F) -> Outcome<T>
+    /// Sends a request for a change to one manager after the other until it is answered. Each try may take `each`.
+    pub(crate) async fn change<R: Clone, T, F>(
+        &mut self,
+        each: Duration,
+        request: R,
+        send: impl Fn(Control, R) -> F,
+    ) -> Outcome<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -92,7 +97,7 @@ impl Client {
             if sent {
                 self.history.count(Tried::Repeats);
             }
-            match timeout(each, send(control)).await {
+            match timeout(each, send(control, request.clone())).await {
                 Ok(Ok(done)) => return Outcome::Done(done.into_inner(), !sent),
                 // What was sent before may have been made, and others may have changed it since.
                 Ok(Err(status)) if is_refusal(&status) && sent => return Outcome::Unknown,
@@ -111,19 +116,13 @@ impl Client {
     pub(crate) async fn write(&mut self) -> bool {
         self.serial += 1;
         let name = format!("{PREFIX}{}-{}", self.number, self.serial);
-        let Ok(request) = secret(name.clone().into_bytes()) else {
+        let Ok(mut request) = secret(name.clone().into_bytes()) else {
             return false;
         };
-        let request = CreateSecretRequest {
-            name: name.clone(),
-            ..request
-        };
+        request.name.clone_from(&name);
         let sent_us = self.history.sends(&name);
-        let send = |mut control: Control| {
-            let request = request.clone();
-            async move { control.create_secret(request).await }
-        };
-        match self.change(HASTE, send).await {
+        let send = |mut control: Control, request| async move { control.create_secret(request).await };
+        match self.change(HASTE, request, send).await {
             Outcome::Done(change, _) => {
                 self.history
                     .acknowledged(&name, Fate::Made, sent_us, change.index);
@@ -147,19 +146,12 @@ impl Client {
     }
 
     async fn remove(&mut self, name: &str) {
-        let Ok(request_id) = new_id() else { return };
-        let request = RemoveRequest {
-            request_id,
-            kind: Kind::Secret.into(),
-            selector: name.to_owned(),
-            ..RemoveRequest::default()
+        let Ok(request) = removal(Kind::Secret, name) else {
+            return;
         };
         let sent_us = self.history.sends(name);
-        let send = |mut control: Control| {
-            let request = request.clone();
-            async move { control.remove_object(request).await }
-        };
-        match self.change(HASTE, send).await {
+        let send = |mut control: Control, request| async move { control.remove_object(request).await };
+        match self.change(HASTE, request, send).await {
             Outcome::Done(change, _) => {
                 self.history
                     .acknowledged(name, Fate::Removed, sent_us, change.index);
@@ -193,8 +185,8 @@ impl Client {
         Some((service.versions.last()?.spec.clone()?, version, answer.index))
     }
 
-    /// Gives a service another spec, on the condition that it still has this version; the index of the change.
-    pub(crate) async fn update(&mut self, spec: ServiceSpec, version: u64) -> Outcome<u64> {
+    /// Gives a service another spec, on the condition that it still has this version.
+    pub(crate) async fn update(&mut self, spec: ServiceSpec, version: u64) -> Outcome<ChangeResponse> {
         let Ok(request_id) = new_id() else {
             return Outcome::Unknown;
         };
@@ -204,15 +196,8 @@ impl Client {
             spec: Some(spec),
             version,
         };
-        let send = |mut control: Control| {
-            let request = request.clone();
-            async move { control.update_service(request).await }
-        };
-        match self.change(CALL, send).await {
-            Outcome::Done(change, only) => Outcome::Done(change.index, only),
-            Outcome::Refused => Outcome::Refused,
-            Outcome::Unknown => Outcome::Unknown,
-        }
+        let send = |mut control: Control, request| async move { control.update_service(request).await };
+        self.change(CALL, request, send).await
     }
 
     /// Reads a register, and mostly changes it.
@@ -226,32 +211,27 @@ impl Client {
         let Some(from) = label.and_then(|it| it.value.parse().ok()) else {
             return;
         };
-        let times = (called, self.history.now_us());
-        self.history
-            .did()
-            .contended
-            .looked(register, times, Some(from), index);
+        let history = &self.history;
+        let times = (called, history.now_us());
+        history.did().contended.looked(register, times, Some(from), index);
         if self.dice.percent(60) {
-            self.swap(register, spec, version, from).await;
+            Box::pin(self.swap(register, spec, version, from)).await;
         }
     }
 
-    async fn swap(&mut self, register: usize, spec: ServiceSpec, version: u64, from: u64) {
+    async fn swap(&mut self, register: usize, mut spec: ServiceSpec, version: u64, from: u64) {
         self.serial += 1;
         let to = self.number << 40 | self.serial;
-        let spec = ServiceSpec {
-            labels: vec![value(to)],
-            ..spec
-        };
+        spec.labels = vec![value(to)];
         let history = self.history.clone();
         let (called, action) = (history.now_us(), Action::Swap { from: Some(from), to });
         let number = history.did().contended.called(register, called, action);
         let answer = match self.update(spec, version).await {
-            Outcome::Done(index, only) => {
+            Outcome::Done(change, only) => {
                 history.count(Tried::Accepted);
                 history.count(Tried::Swaps);
                 // Which of several tries made it is not said: the answer's index may be a later one.
-                Some((Told::Done, only.then_some(index)))
+                Some((Told::Done, only.then_some(change.index)))
             }
             // A version can be old without the value being another one: it says nothing about the value.
             Outcome::Refused => {
@@ -263,41 +243,24 @@ impl Client {
                 Some((Told::Unknown, None))
             }
         };
-        let returned = history.now_us();
-        history
-            .did()
-            .contended
-            .returned(register, number, returned, answer);
+        let now = history.now_us();
+        history.did().contended.returned(register, number, now, answer);
     }
 
     /// Has a node take tasks, or none; whether that was acknowledged.
     pub(crate) async fn set(&mut self, node: &str, availability: Availability) -> bool {
-        let Ok(request_id) = new_id() else { return false };
-        let request = UpdateNodeRequest {
-            request_id,
-            selector: node.to_owned(),
-            availability: availability.into(),
-            ..UpdateNodeRequest::default()
+        let Ok(request) = node_update(node, availability) else {
+            return false;
         };
-        let send = |mut control: Control| {
-            let request = request.clone();
-            async move { control.update_node(request).await }
-        };
-        self.change(CALL, send).await.is_done()
+        let send = |mut control: Control, request| async move { control.update_node(request).await };
+        self.change(CALL, request, send).await.is_done()
     }
 
     /// Has the root rotated; whether that was acknowledged.
     pub(crate) async fn rotate(&mut self) -> bool {
-        let Ok(request_id) = new_id() else { return false };
-        let request = RotateRootRequest {
-            request_id,
-            ..RotateRootRequest::default()
-        };
-        let send = |mut control: Control| {
-            let request = request.clone();
-            async move { control.rotate_root(request).await }
-        };
-        self.change(CALL, send).await.is_done()
+        let Ok(request) = rotation() else { return false };
+        let send = |mut control: Control, request| async move { control.rotate_root(request).await };
+        self.change(CALL, request, send).await.is_done()
     }
 }
 
@@ -305,26 +268,56 @@ impl Client {
 pub(crate) async fn make_registers(control: &mut Control, history: &History) -> anyhow::Result<()> {
     for register in 0..REGISTERS {
         let to = register as u64 + 1;
-        let request = CreateServiceRequest {
-            request_id: new_id()?,
-            service_id: new_id()?,
-            spec: Some(ServiceSpec {
-                name: register_name(register),
-                image_name: IMAGE.to_owned(),
-                labels: vec![value(to)],
-                ..ServiceSpec::default()
-            }),
-        };
+        let request = creation(ServiceSpec {
+            name: register_name(register),
+            image_name: IMAGE.to_owned(),
+            labels: vec![value(to)],
+            ..ServiceSpec::default()
+        })?;
         let (called, action) = (history.now_us(), Action::Swap { from: None, to });
         let number = history.did().contended.called(register, called, action);
         let change = control.create_service(request).await?.into_inner();
-        let (returned, answer) = (history.now_us(), Some((Told::Done, Some(change.index))));
-        history
-            .did()
-            .contended
-            .returned(register, number, returned, answer);
+        let (now, answer) = (history.now_us(), Some((Told::Done, Some(change.index))));
+        history.did().contended.returned(register, number, now, answer);
     }
     Ok(())
+}
+
+/// A request that creates a service. Like those below it has a new id, so it may be sent again.
+pub(crate) fn creation(spec: ServiceSpec) -> anyhow::Result<CreateServiceRequest> {
+    Ok(CreateServiceRequest {
+        request_id: new_id()?,
+        service_id: new_id()?,
+        spec: Some(spec),
+    })
+}
+
+/// A request that removes the object of this name.
+pub(crate) fn removal(kind: Kind, name: &str) -> anyhow::Result<RemoveRequest> {
+    Ok(RemoveRequest {
+        request_id: new_id()?,
+        kind: kind.into(),
+        selector: name.to_owned(),
+        ..RemoveRequest::default()
+    })
+}
+
+/// A request that drains a node, or makes it active.
+pub(crate) fn node_update(node: &str, availability: Availability) -> anyhow::Result<UpdateNodeRequest> {
+    Ok(UpdateNodeRequest {
+        request_id: new_id()?,
+        selector: node.to_owned(),
+        availability: availability.into(),
+        ..UpdateNodeRequest::default()
+    })
+}
+
+/// A request that rotates the root.
+pub(crate) fn rotation() -> anyhow::Result<RotateRootRequest> {
+    Ok(RotateRootRequest {
+        request_id: new_id()?,
+        ..RotateRootRequest::default()
+    })
 }
 
 pub(crate) fn register_name(register: usize) -> String {

@@ -51,28 +51,25 @@ pub(crate) struct Did {
 impl Did {
     /// What the names of all objects that are there in the end say against it.
     pub(crate) fn against(&self, there: &BTreeSet<String>) -> Vec<(Rule, String)> {
-        let wrong = |(name, fate): (&String, &Fate)| match (fate, there.contains(name)) {
-            (Fate::Made, false) => Some((
-                Rule::AcknowledgedIsKept,
-                format!("{name} was acknowledged, and is not there"),
-            )),
-            (Fate::Removed, true) => Some((
-                Rule::AcknowledgedIsKept,
-                format!("the removal of {name} was acknowledged, and it is there"),
-            )),
-            (Fate::Refused, true) => Some((
-                Rule::RefusedNeverAppears,
-                format!("{name} was refused, and is there"),
-            )),
-            (Fate::Unknown, _) | (Fate::Made, true) | (Fate::Removed | Fate::Refused, false) => None,
-        };
+        let mut wrong = Vec::new();
+        for (name, fate) in &self.made {
+            let (kept, absent) = (Rule::AcknowledgedIsKept, Rule::RefusedNeverAppears);
+            wrong.push(match (fate, there.contains(name)) {
+                (Fate::Made, false) => (kept, format!("{name} was acknowledged, and is not there")),
+                (Fate::Removed, true) => (
+                    kept,
+                    format!("the removal of {name} was acknowledged, and it is there"),
+                ),
+                (Fate::Refused, true) => (absent, format!("{name} was refused, and is there")),
+                (Fate::Unknown, _) | (Fate::Made, true) | (Fate::Removed | Fate::Refused, false) => continue,
+            });
+        }
         let ours = there.iter().filter(|name| name.starts_with(PREFIX));
-        let unasked = ours.filter(|name| !self.made.contains_key(*name) && name.matches('-').count() == 2);
-        let unasked = unasked.map(|name| {
+        for name in ours.filter(|name| !self.made.contains_key(*name) && name.matches('-').count() == 2) {
             let evidence = format!("{name} is there, and nobody asked for it");
-            (Rule::AcknowledgedIsKept, evidence)
-        });
-        self.made.iter().filter_map(wrong).chain(unasked).collect()
+            wrong.push((Rule::AcknowledgedIsKept, evidence));
+        }
+        wrong
     }
 }
 
@@ -111,12 +108,7 @@ impl History {
 
     /// A rule was broken.
     pub(crate) fn broke(&self, rule: Rule, evidence: String) {
-        let at_us = self.now_us();
-        let broken = Violation {
-            rule,
-            at_us,
-            evidence,
-        };
+        let broken = Violation::new(rule, self.now_us(), evidence);
         self.did().broken.push(broken);
     }
 

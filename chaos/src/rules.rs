@@ -2,10 +2,11 @@
 
 use std::fmt;
 
+use clap::ValueEnum;
 use serde::Serialize;
 
 /// One rule. A run says of each whether it held, was broken, or was not put to the test.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Rule {
     /// Whatever loses power.
@@ -54,138 +55,54 @@ pub(crate) const LIVE: u8 = 4;
 const PROGRAMS: u8 = WIRE | LIVE;
 const ALL: u8 = CORE | PROGRAMS;
 
-const RULES: &[(Rule, u8, &str)] = &[
-    (
-        Rule::AcknowledgedIsKept,
-        ALL,
-        "an acknowledged write is never lost",
-    ),
-    (
-        Rule::RefusedNeverAppears,
-        ALL,
-        "what was surely refused never appears",
-    ),
-    (
-        Rule::OneStatePerIndex,
-        ALL,
-        "replicas at one index have one state",
-    ),
-    (Rule::OneLeaderPerTerm, ALL, "a term has one leader"),
-    (
-        Rule::OneSuccessor,
-        CORE,
-        "of one version of an object there is one successor",
-    ),
-    (
-        Rule::FreshReads,
-        ALL,
-        "a read sees what was acknowledged before it began",
-    ),
-    (
-        Rule::Linearizable,
-        ALL,
-        "all operations on an object have an order that explains the answers",
-    ),
-    (
-        Rule::LeadersAreComplete,
-        CORE,
-        "a leader has applied all that was acknowledged before",
-    ),
-    (
-        Rule::VotersStay,
-        CORE,
-        "while a member is replaced, no fewer vote than are to",
-    ),
-    (
-        Rule::WatchesTellAll,
-        CORE,
-        "a watch is told every change once, or to list again",
-    ),
-    (
-        Rule::HonestAreHeard,
-        CORE,
-        "what an honest member says over Raft is heard",
-    ),
-    (Rule::NoPanic, ALL, "consensus does not panic"),
-    (
-        Rule::StartsAgain,
-        ALL,
-        "a program starts again on what its disk holds",
-    ),
-    (
-        Rule::ServesAgain,
-        ALL,
-        "once all is well a write is served within 10 s",
-    ),
-    (
-        Rule::Converges,
-        ALL,
-        "once all is well the replicas come to one state",
-    ),
-    (
-        Rule::RootKeyOpens,
-        WIRE,
-        "the issuing root's key opens at every manager",
-    ),
-    (
-        Rule::NothingOfADroppedRoot,
-        WIRE,
-        "no certificate of a dropped root is committed",
-    ),
-    (
-        Rule::RotationEnds,
-        PROGRAMS,
-        "a rotation ends by its deadline, with its own root alone",
-    ),
-    (
-        Rule::EveryoneComesBack,
-        PROGRAMS,
-        "whoever was away comes back by itself",
-    ),
-    (
-        Rule::TasksRunOn,
-        LIVE,
-        "a task runs on while nothing that it needs is struck",
-    ),
-    (
-        Rule::SecretsStaySecret,
-        LIVE,
-        "a secret's value is with its tasks alone",
-    ),
-    (
-        Rule::NothingIsLeft,
-        LIVE,
-        "when the cluster is removed, nothing of it is left",
-    ),
-    (Rule::Expected, LIVE, "what the scenario expects comes true"),
-    (
-        Rule::WhatIsAskedForRuns,
-        PROGRAMS,
-        "once all is well, what was asked for is what runs",
-    ),
-    (
-        Rule::PlacedWhereItMay,
-        WIRE,
-        "a task is given only to a node that fits",
-    ),
-    (
-        Rule::NobodyRevokedIsServed,
-        WIRE,
-        "whose key was revoked is served by no manager",
-    ),
-];
-
 impl Rule {
     /// Every rule that can be broken there.
     pub(crate) fn of(place: u8) -> impl Iterator<Item = Rule> {
-        let there = RULES.iter().filter(move |(_, places, _)| places & place != 0);
-        there.map(|(rule, ..)| *rule)
+        let all = Self::value_variants().iter().copied();
+        all.filter(move |rule| rule.entry().0 & place != 0)
     }
 
     /// The rule in words.
     pub(crate) fn says(self) -> &'static str {
-        let entry = RULES.iter().find(|(rule, ..)| *rule == self);
-        entry.map_or("", |(.., says)| says)
+        self.entry().1
+    }
+
+    /// Where the rule can be broken, and its words.
+    fn entry(self) -> (u8, &'static str) {
+        match self {
+            Self::AcknowledgedIsKept => (ALL, "an acknowledged write is never lost"),
+            Self::RefusedNeverAppears => (ALL, "what was surely refused never appears"),
+            Self::OneStatePerIndex => (ALL, "replicas at one index have one state"),
+            Self::OneLeaderPerTerm => (ALL, "a term has one leader"),
+            Self::OneSuccessor => (CORE, "of one version of an object there is one successor"),
+            Self::FreshReads => (ALL, "a read sees what was acknowledged before it began"),
+            Self::Linearizable => (
+                ALL,
+                "all operations on an object have an order that explains the answers",
+            ),
+            Self::LeadersAreComplete => (CORE, "a leader has applied all that was acknowledged before"),
+            Self::VotersStay => (CORE, "while a member is replaced, no fewer vote than are to"),
+            Self::WatchesTellAll => (CORE, "a watch is told every change once, or to list again"),
+            Self::HonestAreHeard => (CORE, "what an honest member says over Raft is heard"),
+            Self::NoPanic => (ALL, "consensus does not panic"),
+            Self::StartsAgain => (ALL, "a program starts again on what its disk holds"),
+            Self::ServesAgain => (ALL, "once all is well a write is served within 10 s"),
+            Self::Converges => (ALL, "once all is well the replicas come to one state"),
+            Self::RootKeyOpens => (WIRE, "the issuing root's key opens at every manager"),
+            Self::NothingOfADroppedRoot => (WIRE, "no certificate of a dropped root is committed"),
+            Self::RotationEnds => (
+                PROGRAMS,
+                "a rotation ends by its deadline, with its own root alone",
+            ),
+            Self::EveryoneComesBack => (PROGRAMS, "whoever was away comes back by itself"),
+            Self::TasksRunOn => (LIVE, "a task runs on while nothing that it needs is struck"),
+            Self::SecretsStaySecret => (LIVE, "a secret's value is with its tasks alone"),
+            Self::NothingIsLeft => (LIVE, "when the cluster is removed, nothing of it is left"),
+            Self::Expected => (LIVE, "what the scenario expects comes true"),
+            Self::WhatIsAskedForRuns => (PROGRAMS, "once all is well, what was asked for is what runs"),
+            Self::PlacedWhereItMay => (WIRE, "a task is given only to a node that fits"),
+            Self::NobodyRevokedIsServed => (WIRE, "whose key was revoked is served by no manager"),
+        }
     }
 }
 
@@ -197,6 +114,16 @@ pub(crate) struct Violation {
     pub(crate) at_us: u64,
     /// What was seen.
     pub(crate) evidence: String,
+}
+
+impl Violation {
+    pub(crate) fn new(rule: Rule, at_us: u64, evidence: String) -> Self {
+        Self {
+            rule,
+            at_us,
+            evidence,
+        }
+    }
 }
 
 impl fmt::Display for Violation {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bulkhead_lab::client::{Control, Managers};
 use bulkhead_lab::{nodes, status};
-use bulkhead_proto::wire::{Kind, ListRequest, Listed, NodeStatus, Role, Task, TaskState};
+use bulkhead_proto::wire::{Kind, ListRequest, Listed, Node, NodeStatus, Role, Task, TaskState};
 use tokio::time::timeout;
 
 use crate::client::CALL;
@@ -55,10 +55,7 @@ pub(crate) async fn look(
     let Ok(Ok(listed)) = timeout(CALL, nodes(&mut control)).await else {
         return Err(silent("the nodes cannot be listed".into()));
     };
-    for node in listed
-        .iter()
-        .filter(|it| matches!(it.role(), Role::Manager | Role::Worker))
-    {
+    for node in listed.iter().filter(|it| is_machine(it)) {
         let name = &node.name;
         if node.status() != NodeStatus::Ready {
             let evidence = format!("{name} is not ready: {}", node.status_reason);
@@ -81,6 +78,11 @@ pub(crate) async fn look(
         return Err((Rule::WhatIsAskedForRuns, "a slot runs twice".into()));
     }
     Ok(tasks)
+}
+
+/// Whether a node is a manager or a worker, and not an operator or a standby.
+pub(crate) fn is_machine(node: &Node) -> bool {
+    matches!(node.role(), Role::Manager | Role::Worker)
 }
 
 /// All tasks of these services; nothing: no answer.

@@ -391,11 +391,11 @@ async fn revoke(course: Rc<Course>, mut client: Client, revoked: Rc<Cell<Option<
         selector: GUEST.into(),
         ..RemoveRequest::default()
     };
-    let send = |mut control: Control| {
-        let request = request.clone();
-        async move { control.remove_object(request).await }
-    };
-    while !matches!(client.change(CALL, send).await, Outcome::Done(..)) {}
+    let send = |mut control: Control, request| async move { control.remove_object(request).await };
+    while !matches!(
+        client.change(CALL, request.clone(), send).await,
+        Outcome::Done(..)
+    ) {}
     course.record.note("the guest is revoked");
     revoked.set(Some(Instant::now()));
 }
