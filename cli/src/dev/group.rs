@@ -34,14 +34,6 @@ pub(super) struct Process {
 }
 
 impl Group {
-    /// A node's group below this one.
-    pub(super) fn of(&self, node: &str) -> Self {
-        match self {
-            Self::Control(path) => Self::Control(path.join(node)),
-            Self::Started(all) => Self::Started(all.of(node)),
-        }
-    }
-
     /// Makes it. Controllers that the unified hierarchy has are passed on to those below.
     pub(super) fn create(&self) -> io::Result<()> {
         let Self::Control(path) = self else {
@@ -100,10 +92,7 @@ impl Group {
             }
             Self::Started(started) => started.processes(),
         };
-        let known = |pid| {
-            let program = program(pid)?;
-            Some(Process { pid, program })
-        };
+        let known = |pid| program(pid).map(|program| Process { pid, program });
         pids.into_iter().filter_map(known).collect()
     }
 
@@ -113,8 +102,8 @@ impl Group {
             self.strike()?;
             while self.populated()? {
                 tokio::time::sleep(LOOK).await;
-                if let Self::Started(_) = self {
-                    self.strike()?; // what was being started
+                if let Self::Started(started) = self {
+                    started.kill(); // what was being started
                 }
             }
             Ok(())

@@ -1,5 +1,6 @@
 //! Where a local cluster keeps what, and what its nodes are called.
 
+use std::fs::{DirBuilder, File};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -148,10 +149,8 @@ impl Cluster {
     pub(super) fn node(&self, name: &str) -> Result<&Node, Refusal> {
         self.nodes.iter().find(|node| node.name == name).ok_or_else(|| {
             let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
-            let (why, help) = (
-                format!("there is no node '{name}'"),
-                format!("there are: {}", names.join(", ")),
-            );
+            let why = format!("there is no node '{name}'");
+            let help = format!("there are: {}", names.join(", "));
             Refusal::new(Code::NotFound, "local cluster", why, help)
         })
     }
@@ -198,12 +197,13 @@ impl Folder {
         // A socket's whole path has 107 characters; the longest name below the folder is a worker's.
         let longest = root.join("manager-250/data/worker/worker.sock");
         if longest.as_os_str().len() > 107 {
-            let (place, reason) = (
-                root.display().to_string(),
-                "its name is too long for the sockets in it",
-            );
-            let help = "name a shorter folder with --dir";
-            return Err(Refusal::new(Code::BadField, place, reason, help));
+            let why = "its name is too long for the sockets in it";
+            return Err(about(
+                &root,
+                Code::BadField,
+                why,
+                "name a shorter folder with --dir",
+            ));
         }
         Ok(Self { root })
     }
@@ -216,18 +216,29 @@ impl Folder {
     pub(super) fn group(&self, cluster: &Cluster) -> Group {
         match &cluster.group {
             Some(path) => Group::Control(path.clone()),
-            None => Group::Started(Started::of_folder(self.root.clone())),
+            None => Group::Started(Started {
+                folder: self.root.clone(),
+                node: None,
+            }),
+        }
+    }
+
+    /// What runs of one of its nodes.
+    pub(super) fn group_of(&self, cluster: &Cluster, node: &Node) -> Group {
+        match self.group(cluster) {
+            Group::Control(path) => Group::Control(path.join(&node.name)),
+            Group::Started(all) => Group::Started(Started {
+                node: Some(node.name.clone()),
+                ..all
+            }),
         }
     }
 
     /// The cluster that is kept here, if there is one.
     pub(super) fn load(&self) -> Result<Option<Cluster>, Refusal> {
         let path = self.root.join(CLUSTER);
-        let read = || -> std::io::Result<(u32, Vec<u8>)> {
-            let owner = std::fs::metadata(&path)?.uid();
-            Ok((owner, std::fs::read(&path)?))
-        };
-        let (owner, text) = match read() {
+        let read = std::fs::metadata(&path).and_then(|file| Ok((file.uid(), std::fs::read(&path)?)));
+        let (owner, text) = match read {
             Ok(read) => read,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(unusable(&path, &e)),
@@ -236,23 +247,18 @@ impl Folder {
         if owner != nix::unistd::geteuid().as_raw() {
             let reason = format!("the local cluster here is user {owner}'s");
             let help = "run this as that user, or name another folder with --dir";
-            let place = path.display().to_string();
-            return Err(Refusal::new(Code::DevPrivilege, place, reason, help));
+            return Err(about(&path, Code::DevPrivilege, reason, help));
         }
-        let parsed = serde_json::from_slice(&text);
-        parsed.map(Some).map_err(|e| {
-            let help = "it was not written by this program; move it away";
-            Refusal::new(Code::Unreadable, path.display().to_string(), e.to_string(), help)
-        })
+        let help = "it was not written by this program; move it away";
+        let parsed = serde_json::from_slice(&text).map_err(|e| about(&path, Code::Unreadable, e, help));
+        parsed.map(Some)
     }
 
     /// The cluster that is kept here.
     pub(super) fn cluster(&self) -> Result<Cluster, Refusal> {
-        self.load()?.ok_or_else(|| {
-            let (place, why) = (self.root.display().to_string(), "there is no local cluster");
-            let help = "'bulkhead dev up' makes one; --dir names another folder";
-            Refusal::new(Code::DevAbsent, place, why, help)
-        })
+        let help = "'bulkhead dev up' makes one; --dir names another folder";
+        let absent = || about(&self.root, Code::DevAbsent, "there is no local cluster", help);
+        self.load()?.ok_or_else(absent)
     }
 
     /// Makes the folder, which must be empty or absent, and its nodes' folders.
@@ -263,12 +269,7 @@ impl Folder {
         if entries.next().is_some() {
             let why = "it is not empty, and holds no local cluster";
             let help = "name an empty folder, or one that is not there, with --dir";
-            return Err(Refusal::new(
-                Code::Unwritable,
-                self.root.display().to_string(),
-                why,
-                help,
-            ));
+            return Err(about(&self.root, Code::Unwritable, why, help));
         }
         // First, so that 'down' finds whatever was begun.
         let text = serde_json::to_vec_pretty(cluster).map_err(|e| unusable(&self.root, &e.into()))?;
@@ -323,30 +324,33 @@ impl Folder {
 
 /// Folders that others may pass and nobody else may list.
 fn make(path: &Path) -> Result<(), Refusal> {
-    let made = std::fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o711)
-        .create(path);
+    let made = DirBuilder::new().recursive(true).mode(0o711).create(path);
     made.map_err(|e| unusable(path, &e))
 }
 
 /// A folder of one user alone: closed from the first instant, and given away by its descriptor.
 fn make_for(path: &Path, uid: u32) -> std::io::Result<()> {
-    std::fs::DirBuilder::new().mode(0o700).create(path)?;
-    let itself = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW;
-    let folder = std::fs::File::options()
-        .read(true)
-        .custom_flags(itself.bits())
-        .open(path)?;
+    DirBuilder::new().mode(0o700).create(path)?;
+    let itself = (OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW).bits();
+    give(&File::options().read(true).custom_flags(itself).open(path)?, uid)
+}
+
+/// Makes an open file or folder this user's.
+pub(super) fn give(file: &File, uid: u32) -> std::io::Result<()> {
     match uid == nix::unistd::geteuid().as_raw() {
         true => Ok(()),
-        false => std::os::unix::fs::fchown(&folder, Some(uid), Some(uid)),
+        false => std::os::unix::fs::fchown(file, Some(uid), Some(uid)),
     }
+}
+
+/// A refusal that concerns a file or folder.
+pub(super) fn about(path: &Path, code: Code, why: impl ToString, help: &str) -> Refusal {
+    Refusal::new(code, path.display().to_string(), why.to_string(), help)
 }
 
 pub(super) fn unusable(path: &Path, e: &std::io::Error) -> Refusal {
     let help = "check the folder's owner, mode and free space; --dir names another one";
-    Refusal::new(Code::DevFailed, path.display().to_string(), e.to_string(), help)
+    about(path, Code::DevFailed, e, help)
 }
 
 /// Three numbers of a loopback network, like 127.77.0.

@@ -1,12 +1,13 @@
 //! The nodes of a local cluster, one by one: what runs of them, starting, killing, and the end of all.
 
 use std::path::Path;
+use std::time::Duration;
 
 use bulkhead_proto::wire::{LocalStatus, Phase};
 use serde_json::json;
 
-use super::group::{Group, Process};
-use super::layout::{Cluster, Folder, Kind, Node, unusable};
+use super::group::Process;
+use super::layout::{Cluster, Folder, Kind, Node, about, unusable};
 use super::{simulated, unit};
 use crate::app::App;
 use crate::connection::Connection;
@@ -17,7 +18,7 @@ use crate::refusal::{Code, Exit, Refusal};
 /// The word for whoever leads.
 const LEADER: &str = "leader";
 /// How often a node is looked at that has just been told something.
-pub(super) const LOOK: std::time::Duration = std::time::Duration::from_millis(20);
+pub(super) const LOOK: Duration = Duration::from_millis(20);
 /// A program that ended so often at its start does not get further.
 const ENDS: usize = 3;
 
@@ -26,7 +27,7 @@ pub(super) async fn status(folder: &Folder, filters: &Filters, app: &mut App<'_>
     let cluster = folder.cluster()?;
     let mut rows = Vec::new();
     for node in &cluster.nodes {
-        let group = group(folder, &cluster, node);
+        let group = folder.group_of(&cluster, node);
         let runs = group.populated().map_err(|e| unusable(folder.path(), &e))?;
         let status = match runs {
             true => ask(folder, node).await,
@@ -57,13 +58,11 @@ fn row(node: &Node, runs: bool, status: Option<&LocalStatus>, processes: &[Proce
     let leader = status.is_some_and(|status| status.leader);
     // A standby may be a manager by now, and the other way round.
     let role = status.map_or(node.kind.as_str(), |status| text::role(status.role()));
-    let ours = processes
-        .iter()
-        .filter(|process| node.kind.programs().contains(&process.program.as_str()));
-    let programs: Vec<(&str, i32)> = ours.map(|p| (p.program.as_str(), p.pid)).collect();
-    let shown: Vec<String> = programs
-        .iter()
-        .map(|(name, pid)| format!("{name} ({pid})"))
+    let is_ours = |process: &&Process| node.kind.programs().contains(&process.program.as_str());
+    let ours = processes.iter().filter(is_ours);
+    let shown: Vec<String> = ours
+        .clone()
+        .map(|p| format!("{} ({})", p.program, p.pid))
         .collect();
     let detail = status.map(|status| status.detail.as_str()).unwrap_or_default();
     let mut cell = state.to_owned();
@@ -85,7 +84,7 @@ fn row(node: &Node, runs: bool, status: Option<&LocalStatus>, processes: &[Proce
         json: json!({
             "id": node.name, "name": node.name, "role": role, "address": node.address.to_string(),
             "state": state, "leader": leader, "detail": detail,
-            "programs": programs.iter().map(|(name, pid)| json!({ "name": name, "pid": pid })).collect::<Vec<_>>(),
+            "programs": ours.map(|p| json!({ "name": p.program, "pid": p.pid })).collect::<Vec<_>>(),
         }),
     }
 }
@@ -95,7 +94,7 @@ pub(super) async fn start(folder: &Folder, names: &[String], app: &mut App<'_>) 
     let cluster = folder.cluster()?;
     for name in names {
         let node = cluster.node(name)?;
-        let runs = group(folder, &cluster, node).populated();
+        let runs = folder.group_of(&cluster, node).populated();
         if runs.map_err(|e| unusable(folder.path(), &e))? {
             let help = "'bulkhead dev status' shows the nodes";
             return Err(Refusal::new(Code::DevRunning, name, "this node runs", help));
@@ -121,12 +120,26 @@ pub(super) async fn started(folder: &Folder, node: &Node) -> Result<(), Refusal>
         }
         Ok(())
     };
-    let patience = std::time::Duration::from_secs(20);
+    let patience = Duration::from_secs(20);
     let late = |_| Err("its program does not answer".to_owned());
     let answered = tokio::time::timeout(patience, answers).await.unwrap_or_else(late);
     answered.map_err(|why| {
         let help = format!("'bulkhead dev logs {}' shows all that it said", node.name);
         Refusal::new(Code::DevFailed, &node.name, why, help)
+    })
+}
+
+/// Waits for a node to get somewhere. `late` says what is wrong if it does not within `limit`.
+pub(super) async fn within(
+    limit: Duration,
+    node: &Node,
+    late: &str,
+    wait: impl Future<Output = ()>,
+) -> Result<(), Refusal> {
+    tokio::time::timeout(limit, wait).await.map_err(|_| {
+        let reason = format!("{late} after {} s", limit.as_secs());
+        let help = format!("'bulkhead dev logs {}' says why", node.name);
+        Refusal::new(Code::DevFailed, &node.name, reason, help)
     })
 }
 
@@ -143,13 +156,11 @@ pub(super) async fn kill(
             LEADER => leader(folder, &cluster).await?,
             name => cluster.node(name)?,
         };
-        let group = group(folder, &cluster, node);
+        let group = folder.group_of(&cluster, node);
         let failed = |e: std::io::Error| unusable(folder.path(), &e);
         let killed = if agent_only && node.kind != Kind::Simulated {
-            let agent = group
-                .processes()
-                .into_iter()
-                .find(|process| process.program == node.kind.agent());
+            let mut processes = group.processes().into_iter();
+            let agent = processes.find(|process| process.program == node.kind.agent());
             match agent {
                 Some(agent) => group.kill_process(&agent).map_err(failed)?,
                 None => false,
@@ -215,7 +226,7 @@ pub(super) async fn down(folder: &Folder, app: &mut App<'_>) -> Result<Exit, Ref
 /// claimed ids.
 fn delete(data: &Path) -> Result<(), Refusal> {
     let help = "mend it, and run 'bulkhead dev down' again";
-    let refuse = |reason: String| Refusal::new(Code::DevFailed, data.display().to_string(), reason, help);
+    let refuse = |reason: String| about(data, Code::DevFailed, reason, help);
     let output = std::process::Command::new(unit::program(Kind::Worker.program())?)
         .arg("--data")
         .arg(data)
@@ -226,8 +237,4 @@ fn delete(data: &Path) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(refuse(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
-}
-
-fn group(folder: &Folder, cluster: &Cluster, node: &Node) -> Group {
-    folder.group(cluster).of(&node.name)
 }

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::fs::File;
 use std::io::Write as _;
-use std::os::unix::fs::{OpenOptionsExt as _, fchown};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use clap::Args;
 use futures::future::try_join_all;
 use serde_json::json;
 
-use super::layout::{Cluster, Folder, Kind, Node, unusable};
-use super::nodes::LOOK;
+use super::layout::{Cluster, Folder, Kind, Node, give, unusable};
+use super::nodes::{LOOK, within};
 use super::unit;
 use crate::cluster::ticket;
 use crate::connection::Connection;
@@ -111,11 +111,7 @@ pub(super) async fn begin(
             tokio::time::sleep(LOOK * 25).await;
         }
     };
-    tokio::time::timeout(READY, ready).await.map_err(|_| {
-        let reason = format!("not all have a session after {} s", READY.as_secs());
-        let help = format!("'bulkhead dev logs {}' says why", node.name);
-        Refusal::new(Code::DevFailed, &node.name, reason, help)
-    })
+    within(READY, node, "not all have a session", ready).await
 }
 
 fn write_for(path: &Path, bytes: &[u8], uid: u32) -> std::io::Result<()> {
@@ -125,19 +121,12 @@ fn write_for(path: &Path, bytes: &[u8], uid: u32) -> std::io::Result<()> {
         .mode(0o600)
         .open(path)?;
     file.write_all(bytes)?;
-    match uid == nix::unistd::geteuid().as_raw() {
-        true => Ok(()),
-        false => fchown(&file, Some(uid), Some(uid)),
-    }
+    give(&file, uid)
 }
 
 /// Is all of them, until it is ended. Those that have keys go on with them, the others join.
 pub(super) async fn run(options: Simulate) -> Result<Exit, Refusal> {
-    let Simulate {
-        count,
-        managers,
-        data,
-    } = options;
+    let (data, managers) = (&options.data, &options.managers);
     let failed = |e: SimulatedError| {
         let causes: Vec<String> = std::iter::successors(Some(&e as &dyn std::error::Error), |e| e.source())
             .map(ToString::to_string)
@@ -146,17 +135,17 @@ pub(super) async fn run(options: Simulate) -> Result<Exit, Refusal> {
         Refusal::new(Code::DevFailed, "simulated workers", causes.join(": "), help)
     };
     let gone = |name: &str| match std::fs::remove_file(data.join(name)) {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(unusable(&data, &e)),
+        Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(unusable(data, &e)),
         _ => Ok(()),
     };
     gone(STAND)?;
     let file = |name: &str| data.join(format!("{name}.keys"));
-    let names = (1..=count).map(|number| format!("simulated-{number}"));
+    let names = (1..=options.count).map(|number| format!("simulated-{number}"));
     let (known_names, new): (Vec<String>, Vec<String>) = names.partition(|name| file(name).exists());
     let known = known_names.iter().map(|name| Simulated::load(&file(name)));
     let mut workers: Vec<Simulated> = known.collect::<Result<_, _>>().map_err(failed)?;
     if !new.is_empty() {
-        let tickets = std::fs::read_to_string(data.join(TICKETS)).map_err(|e| unusable(&data, &e))?;
+        let tickets = std::fs::read_to_string(data.join(TICKETS)).map_err(|e| unusable(data, &e))?;
         let tickets = zeroize::Zeroizing::new(tickets);
         // Each begins at another manager, and goes on to the next where that one is lost.
         let turned = |at| [&managers[at..], &managers[..at]].concat();
@@ -179,14 +168,11 @@ pub(super) async fn run(options: Simulate) -> Result<Exit, Refusal> {
         }
     }
     gone(TICKETS)?;
-    try_join_all(workers.iter_mut().map(|worker| worker.until(true)))
-        .await
-        .map_err(failed)?;
-    std::fs::write(data.join(STAND), "").map_err(|e| unusable(&data, &e))?;
+    let sessions = workers.iter_mut().map(|worker| worker.until(true));
+    try_join_all(sessions).await.map_err(failed)?;
+    std::fs::write(data.join(STAND), "").map_err(|e| unusable(data, &e))?;
     let files: Vec<PathBuf> = known_names.iter().chain(&new).map(|name| file(name)).collect();
     let kept = workers.iter().zip(&files).map(|(worker, file)| worker.keep(file));
-    match try_join_all(kept).await {
-        Ok(_) => Ok(Exit::Done),
-        Err(error) => Err(failed(error)),
-    }
+    try_join_all(kept).await.map_err(failed)?;
+    Ok(Exit::Done)
 }

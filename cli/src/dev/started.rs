@@ -10,8 +10,9 @@ use rustix::process::{Pid, Signal, getpid, getuid, kill_process, set_child_subre
 /// The units of one local cluster, or one of them, with all that they started.
 #[derive(Debug, Clone)]
 pub(super) struct Started {
-    folder: PathBuf,
-    node: Option<String>,
+    pub(super) folder: PathBuf,
+    /// `None` for all nodes.
+    pub(super) node: Option<String>,
 }
 
 /// A process, as the kernel tells of it.
@@ -24,19 +25,6 @@ struct Entry {
 }
 
 impl Started {
-    /// What the units of the cluster in this folder started.
-    pub(super) fn of_folder(folder: PathBuf) -> Self {
-        Self { folder, node: None }
-    }
-
-    /// What one node's unit started.
-    pub(super) fn of(&self, node: &str) -> Self {
-        Self {
-            node: Some(node.to_owned()),
-            ..self.clone()
-        }
-    }
-
     /// Has this process take in what loses its parent.
     pub(super) fn keep() -> std::io::Result<()> {
         Ok(set_child_subreaper(Some(getpid()))?)

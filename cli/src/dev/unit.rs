@@ -9,7 +9,7 @@ use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::layout::{Cluster, Folder, Kind, Node, unusable};
+use super::layout::{Cluster, Folder, Kind, Node, about, unusable};
 use crate::refusal::{Code, Exit, Refusal};
 
 /// First and longest wait before a program is started again.
@@ -42,8 +42,7 @@ pub(super) fn program(name: &str) -> Result<PathBuf, Refusal> {
         return Ok(path);
     }
     let help = "keep bulkhead, bulkhead-manager, bulkhead-launcher, bulkhead-worker and bulkhead-proxy in one folder; 'make' builds them all";
-    let (place, why) = (path.display().to_string(), "this program is not there");
-    Err(Refusal::new(Code::DevFailed, place, why, help))
+    Err(about(&path, Code::DevFailed, "this program is not there", help))
 }
 
 /// Starts a node's unit, which outlives this command.
@@ -77,7 +76,7 @@ pub(super) async fn run(folder: &Folder, name: &str) -> Result<Exit, Refusal> {
         |e: std::io::Error| Refusal::new(Code::DevFailed, name, e.to_string(), "read the node's log");
     // Away from the terminal of whoever started it.
     nix::unistd::setsid().map_err(|e| failed(e.into()))?;
-    folder.group(&cluster).of(name).enter().map_err(failed)?;
+    folder.group_of(&cluster, node).enter().map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     let mut children = signal(SignalKind::child()).map_err(failed)?;
     let mut wait = WAITS.0;
@@ -163,24 +162,19 @@ fn command(folder: &Folder, cluster: &Cluster, node: &Node) -> Result<Command, R
         command.args(cluster.of(Kind::Manager).map(Node::listen));
     }
     command.arg("--data").arg(folder.data(node));
-    let offers = folder.offers();
-    let offers = offers
-        .exists()
-        .then(|| ["--offers".into(), offers.into_os_string()]);
-    let offers = offers.into_iter().flatten();
-    let onward = cluster.send_logs.iter().flat_map(|place| ["--send-logs", place]);
-    match node.kind {
-        Kind::Manager | Kind::Simulated => &mut command,
-        Kind::Standby => command.arg("--standby"),
-        Kind::Worker => command
-            .args(["--worker-uid", &node.uid.to_string()])
-            .args(["--proxy-uid", &(node.uid + PROXY).to_string()])
-            .args(offers)
-            .args(["--", "--publish-address", &node.address.to_string()])
-            .args(["--name", &node.name])
-            .args(onward),
-    };
-    if node.kind != Kind::Worker && nix::unistd::geteuid().is_root() {
+    if node.kind == Kind::Standby {
+        command.arg("--standby");
+    }
+    if node.kind == Kind::Worker {
+        command.args(["--worker-uid", &node.uid.to_string()]);
+        command.args(["--proxy-uid", &(node.uid + PROXY).to_string()]);
+        if folder.offers().exists() {
+            command.arg("--offers").arg(folder.offers());
+        }
+        command.args(["--", "--publish-address", &node.address.to_string()]);
+        command.args(["--name", &node.name]);
+        command.args(cluster.send_logs.iter().flat_map(|place| ["--send-logs", place]));
+    } else if nix::unistd::geteuid().is_root() {
         // Setting the user drops the supplementary groups, too.
         command.uid(node.uid).gid(node.uid);
     }

@@ -12,7 +12,7 @@ use clap::Args;
 use futures::future::try_join_all;
 
 use super::group::unified;
-use super::layout::{Cluster, Folder, Kind, Node, subnet, unusable};
+use super::layout::{Cluster, Folder, Kind, Node, about, subnet, unusable};
 use super::{nodes, simulated, unit};
 use crate::app::App;
 use crate::cluster::{Init, Ticket, found, join, ticket};
@@ -90,11 +90,9 @@ pub(super) async fn run(folder: &Folder, options: Up, app: &mut App<'_>) -> Resu
         std::fs::copy(file, folder.offers()).map_err(|e| unusable(file, &e))?;
     }
     let started = tokio::time::Instant::now();
-    let made = make(folder, &cluster, app).await;
-    if let Err(refusal) = made {
+    make(folder, &cluster, app).await.inspect_err(|_| {
         app.say("the local cluster is not whole; 'bulkhead dev logs NODE' may say more, 'bulkhead dev down' removes it");
-        return Err(refusal);
-    }
+    })?;
     app.say(&format!(
         "{} are ready after {:.1} s; the context '{}' is selected",
         cluster.summary(),
@@ -113,10 +111,9 @@ pub(super) async fn run(folder: &Folder, options: Up, app: &mut App<'_>) -> Resu
 fn there_is_one(folder: &Folder, running: &Cluster) -> Refusal {
     let runs = folder.group(running).populated().unwrap_or(true);
     let state = if runs { "runs" } else { "is stopped" };
-    let (place, summary) = (folder.path().display().to_string(), running.summary());
-    let why = format!("a local cluster {state} here: {summary}");
+    let why = format!("a local cluster {state} here: {}", running.summary());
     let help = "'bulkhead dev status' shows it, 'bulkhead dev down' removes it; --dir and --subnet make another beside it";
-    Refusal::new(Code::DevRunning, place, why, help)
+    about(folder.path(), Code::DevRunning, why, help)
 }
 
 /// The groups of two local clusters must not meet.
@@ -214,9 +211,5 @@ async fn ready(folder: &Folder, node: &Node) -> Result<(), Refusal> {
             tokio::time::sleep(nodes::LOOK).await;
         }
     };
-    tokio::time::timeout(READY, ready).await.map_err(|_| {
-        let reason = format!("it is not ready after {} s", READY.as_secs());
-        let help = format!("'bulkhead dev logs {}' says why", node.name);
-        Refusal::new(Code::DevFailed, &node.name, reason, help)
-    })
+    nodes::within(READY, node, "it is not ready", ready).await
 }
