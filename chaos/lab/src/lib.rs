@@ -135,8 +135,17 @@ impl Lab {
         self.managers.iter().chain(&self.workers)
     }
 
-    /// All nodes, managers first.
-    pub fn machines_mut(&mut self) -> impl Iterator<Item = &mut Machine> {
+    /// The node at this position among all, which must exist.
+    pub fn machine(&self, at: usize) -> &Machine {
+        self.machines().nth(at).expect("a position of a node")
+    }
+
+    /// The node at this position among all, which must exist.
+    pub fn machine_mut(&mut self, at: usize) -> &mut Machine {
+        self.machines_mut().nth(at).expect("a position of a node")
+    }
+
+    fn machines_mut(&mut self) -> impl Iterator<Item = &mut Machine> {
         self.managers.iter_mut().chain(&mut self.workers)
     }
 

@@ -1,12 +1,11 @@
 //! `bulkhead-chaos attack`: plays attacks, and prints a table of what refused each.
 
-use anyhow::Context as _;
-use bulkhead_lab::{Network, Place};
+use bulkhead_lab::Network;
 use serde_json::json;
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::Folders;
+use super::{Folders, runtime};
 use crate::attack::{self, Attacked, Outcome, ROWS, Row};
 use crate::report::Verdict;
 
@@ -41,18 +40,8 @@ impl Attack {
     pub(super) fn run(self) -> anyhow::Result<Verdict> {
         let mut rows = chosen(&self.only)?;
         rows.retain(|row| !(self.quick && row.slow));
-        let place = Place {
-            programs: self.folders.programs()?,
-            below: self.folders.below(),
-            prefix: "bulkhead-attack.",
-            network: Network::Loopback(self.subnet),
-            disk: None,
-        };
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
-            .enable_all()
-            .build()
-            .context("no threads")?;
+        let network = Network::Loopback(self.subnet);
+        let place = self.folders.place("bulkhead-attack.", network)?;
         let json = self.format == Format::Json;
         let say = |attacked: &Attacked| {
             if !json {
@@ -63,7 +52,7 @@ impl Attack {
             println!("{:<28}{:<58}WHAT BECAME OF IT", "ATTACK", "THE ATTACKER HAD");
         }
         // Dropped half-way, it takes the cluster with it.
-        let all = runtime.block_on(async {
+        let all = runtime()?.block_on(async {
             let mut terminated = signal(SignalKind::terminate())?;
             tokio::select! {
                 biased;
@@ -81,20 +70,12 @@ impl Attack {
 }
 
 fn chosen(names: &[String]) -> anyhow::Result<Vec<&'static Row>> {
-    if names.is_empty() {
-        return Ok(ROWS.iter().collect());
+    let all: Vec<&str> = ROWS.iter().map(|row| row.name).collect();
+    if let Some(name) = names.iter().find(|name| !all.contains(&name.as_str())) {
+        anyhow::bail!("there is no attack '{name}'; there are {}", all.join(", "));
     }
-    let all = || ROWS.iter().map(|row| row.name).collect::<Vec<_>>().join(", ");
-    let unknown = names
-        .iter()
-        .find(|name| ROWS.iter().all(|row| row.name != **name));
-    match unknown {
-        Some(name) => anyhow::bail!("there is no attack '{name}'; there are {}", all()),
-        None => Ok(ROWS
-            .iter()
-            .filter(|row| names.iter().any(|it| it == row.name))
-            .collect()),
-    }
+    let is_chosen = |row: &&Row| names.is_empty() || names.iter().any(|it| it == row.name);
+    Ok(ROWS.iter().filter(is_chosen).collect())
 }
 
 /// One that could not be tried proves nothing, one that got through proves enough.
@@ -128,16 +109,9 @@ fn line(attacked: &Attacked) -> String {
 }
 
 fn document(attacked: &Attacked) -> serde_json::Value {
-    let Row {
-        name,
-        attack,
-        has,
-        meant,
-        ..
-    } = attacked.row;
-    let (word, how) = told(attacked);
+    let (row, (word, how)) = (attacked.row, told(attacked));
     json!({
-        "name": name, "attack": attack, "has": has, "meant": meant.to_string(),
+        "name": row.name, "attack": row.attack, "has": row.has, "meant": row.meant.to_string(),
         "held": attacked.held(), "outcome": word.to_lowercase(), "by": how,
     })
 }

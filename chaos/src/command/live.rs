@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use bulkhead_lab::Network;
 use bulkhead_lab::namespace::Switch;
-use clap::ValueEnum as _;
 
-use super::{Folders, minutes, nodes};
-use crate::live::{self, Campaign, Expect, Ground, Plan, Scenario, Service, must_be_there};
+use super::{Folders, minutes, nodes, runtime};
+use crate::live::{self, Campaign, Ground, Nodes, Plan, Scenario, must_be_there};
 use crate::report::Verdict;
 
 /// Bytes of a manager's disk that can be filled.
@@ -88,19 +88,17 @@ pub(super) struct Run {
 
 impl Live {
     pub(super) fn run(self) -> anyhow::Result<Verdict> {
-        let programs = self.places.folders.programs()?;
-        let (managers, workers) = self.nodes;
+        let (folders, (managers, workers)) = (&self.places.folders, self.nodes);
         let (ground, which) = match self.target {
-            Some(name) => (context(&name, &programs)?, format!("--target {name}")),
-            None => {
-                let ground = Ground::Namespaces {
-                    programs,
-                    managers,
-                    workers,
-                    disk: (self.drawn.plan == Plan::Disk).then_some(DISK_BYTES),
-                };
-                (ground, format!("--nodes {managers}+{workers}"))
-            }
+            Some(name) => (context(&name, &folders.programs()?)?, format!("--target {name}")),
+            None => (
+                namespaces(
+                    folders,
+                    Nodes { managers, workers },
+                    self.drawn.plan == Plan::Disk,
+                )?,
+                format!("--nodes {managers}+{workers}"),
+            ),
         };
         self.drawn.run(ground, &format!("live {which}"), self.places)
     }
@@ -108,122 +106,86 @@ impl Live {
 
 impl Compose {
     pub(super) fn run(self) -> anyhow::Result<Verdict> {
-        let which = self.project.as_ref();
-        let which = which.map_or(String::new(), |name| format!(" --project {name}"));
-        let line = format!("compose --file {}{which}", self.file.display());
-        let ground = Ground::Compose {
-            file: self.file,
-            project: self.project,
-        };
-        self.drawn.run(ground, &line, self.places)
+        let (file, project) = (self.file, self.project);
+        let mut line = format!("compose --file {}", file.display());
+        line.extend(project.iter().map(|name| format!(" --project {name}")));
+        self.drawn
+            .run(Ground::Compose { file, project }, &line, self.places)
     }
 }
 
 impl Drawn {
     /// Does what the plan draws from the seed.
     fn run(self, ground: Ground, line: &str, places: Places) -> anyhow::Result<Verdict> {
-        let seed = self.seed.unwrap_or_else(|| std::process::id().into()); // another one for each run; the report names it
-        let plan = self.plan.to_possible_value().context("a plan has a name")?;
-        let name = plan.get_name().to_owned();
-        let length = Duration::from_secs_f64(self.minutes * 60.0);
-        let mut strikes = self.plan.strikes(seed, length);
-        strikes.retain(|strike| ground.can(strike.fault));
-        let mut vault = Service::probe("vault");
-        (vault.replicas, vault.publish, vault.pinned) = (1, None, true);
-        run(Campaign {
-            replay: format!(
-                "bulkhead-chaos {line} --plan {name} --minutes {} --seed {seed}",
-                self.minutes
-            ),
-            name,
-            seed,
-            ground,
-            strikes,
-            length,
-            services: vec![Service::probe("web"), vault],
-            expect: Expect::default(),
-            report: places.report,
-            state: places.state,
-            below: places.folders.below(),
-        })
+        let Self { plan, minutes, seed } = self;
+        let seed = seed.unwrap_or_else(|| std::process::id().into()); // another one for each run; the report names it
+        let mut scenario = Scenario::drawn(plan, seed, Duration::from_secs_f64(minutes * 60.0));
+        scenario.strikes.retain(|strike| ground.can(strike.fault));
+        let replay = format!("bulkhead-chaos {line} --plan {plan} --minutes {minutes} --seed {seed}");
+        places.run(scenario, ground, replay)
     }
 }
 
 impl Run {
     /// Does what the scenario says.
     pub(super) fn run(self) -> anyhow::Result<Verdict> {
-        let path = self.scenario.display().to_string();
+        let (path, folders) = (self.scenario.display().to_string(), &self.places.folders);
         let mut replay = format!("bulkhead-chaos run {path}");
-        let programs = self.places.folders.programs()?;
         let scenario = Scenario::read(&self.scenario)?;
-        let ground = match (self.target, self.compose) {
-            (Some(name), _) => {
+        let ground = match (self.target, self.compose, self.project) {
+            (Some(name), ..) => {
                 replay.push_str(&format!(" --target {name}"));
-                context(&name, &programs)?
+                context(&name, &folders.programs()?)?
             }
-            (None, Some(file)) => {
+            (None, Some(file), project) => {
                 replay.push_str(&format!(" --compose {}", file.display()));
-                Ground::Compose {
-                    file,
-                    project: self.project,
-                }
+                Ground::Compose { file, project }
             }
-            (None, None) => {
-                let (managers, workers) = scenario.nodes;
-                let managing = (1..=managers).map(|number| format!("manager-{number}"));
-                let working = (1..=workers).map(|number| format!("worker-{number}"));
-                let nodes: Vec<String> = managing.chain(working).collect();
+            (None, None, _) => {
+                let managers = (1..=scenario.cluster.managers).map(|number| format!("manager-{number}"));
+                let workers = (1..=scenario.cluster.workers).map(|number| format!("worker-{number}"));
+                let nodes: Vec<String> = managers.chain(workers).collect();
                 must_be_there(&scenario.strikes, &nodes).with_context(|| path.clone())?;
                 let fills = scenario.strikes.iter().any(|it| it.fault.fills_disk());
-                Ground::Namespaces {
-                    programs,
-                    managers,
-                    workers,
-                    disk: fills.then_some(DISK_BYTES),
-                }
+                namespaces(folders, scenario.cluster, fills)?
             }
         };
         if let Some(strike) = scenario.strikes.iter().find(|it| !ground.can(it.fault)) {
             anyhow::bail!("{path}: {} cannot be done to this cluster", strike.fault);
         }
-        run(Campaign {
-            name: scenario.name,
-            seed: scenario.seed,
-            ground,
-            strikes: scenario.strikes,
-            length: scenario.length,
-            services: scenario.services,
-            expect: scenario.expect,
-            report: self.places.report,
-            state: self.places.state,
-            below: self.places.folders.below(),
-            replay,
-        })
+        self.places.run(scenario, ground, replay)
     }
 }
 
-/// Runs a campaign, and prints what it does.
-fn run(campaign: Campaign) -> anyhow::Result<Verdict> {
-    // Before there are threads: they would stay in the network that is left.
-    let switch = match campaign.ground {
-        Ground::Namespaces { .. } => Some(Switch::make()?),
-        Ground::Compose { .. } | Ground::Context { .. } => None,
-    };
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .context("no threads")?;
-    let new = !campaign.report.exists();
-    let mut say = |line: String| println!("{line}");
-    let ran = runtime.block_on(live::run(&campaign, switch, &mut say));
-    match ran {
-        Ok(_) => println!("report: {}", campaign.report.join("report.md").display()),
-        // A folder without a report would be taken for one; whatever is in it stays.
-        Err(_) if new => drop(std::fs::remove_dir(&campaign.report)),
-        Err(_) => {}
+impl Places {
+    /// Runs a campaign in these folders, and prints what it does.
+    fn run(self, scenario: Scenario, ground: Ground, replay: String) -> anyhow::Result<Verdict> {
+        let campaign = Campaign {
+            scenario,
+            ground,
+            report: self.report,
+            state: self.state,
+            below: self.folders.below(),
+            replay,
+        };
+        let new = !campaign.report.exists();
+        let ran = runtime()?.block_on(campaign.run());
+        match ran {
+            Ok(_) => println!("report: {}", campaign.report.join("report.md").display()),
+            // A folder without a report would be taken for one; whatever is in it stays.
+            Err(_) if new => drop(std::fs::remove_dir(&campaign.report)),
+            Err(_) => {}
+        }
+        ran
     }
-    ran
+}
+
+/// A new cluster in namespaces. This moves the program into a network of its own, so it has to come before there are threads:
+/// they would stay in the network that is left.
+fn namespaces(folders: &Folders, nodes: Nodes, fills_disks: bool) -> anyhow::Result<Ground> {
+    let mut place = folders.place("cluster.", Network::Namespaces(Switch::make()?))?;
+    place.disk = fills_disks.then_some(DISK_BYTES);
+    Ok(Ground::Namespaces { place, nodes })
 }
 
 /// The context of this name, where the command line keeps them.

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
+use bulkhead_lab::{Network, Place};
 use clap::{Parser, Subcommand};
 
 use crate::live::{FOLDER, clean_up};
@@ -117,6 +118,27 @@ impl Folders {
     fn below(&self) -> PathBuf {
         self.folder.clone().unwrap_or_else(std::env::temp_dir)
     }
+
+    /// The place of a new cluster, whose folder's name begins with `prefix`.
+    fn place(&self, prefix: &'static str, network: Network) -> anyhow::Result<Place> {
+        Ok(Place {
+            programs: self.programs()?,
+            below: self.below(),
+            prefix,
+            network,
+            disk: None,
+        })
+    }
+}
+
+/// The runtime of a command that drives real programs.
+fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .context("no threads")
 }
 
 /// At most a day.

@@ -1,22 +1,24 @@
-//! The cluster that is broken: what of it can be reached, and with what hands.
+//! The cluster that a campaign breaks. What differs between programs in namespaces, containers and a context is here, so that the
+//! driver treats all of them alike.
 
+use std::fs;
+use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
 use anyhow::{Context as _, bail};
-use bulkhead_lab::client::{Managers, Operator};
-use bulkhead_lab::namespace::{Namespace, OWN_ADDRESS, Switch};
-use bulkhead_lab::{Lab, Machine, Network, PORT, Place, groups_of, system};
+use bulkhead_lab::client::{Control, Managers, Operator};
+use bulkhead_lab::namespace::{Namespace, OWN_ADDRESS};
+use bulkhead_lab::{Lab, PORT, Place, groups_of, send, system, tool};
 use bulkhead_proto::wire::Role;
 use nix::sys::signal::Signal;
 use serde::Serialize;
-use tokio::process::Command;
 
 use super::compose::{self, Compose};
 use super::dev::{self, Dev};
 use super::fault::{Does, Fault};
 use super::journal::{Journal, Undo};
+use super::scenario::Nodes;
 
 /// A node, as the driver knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -30,17 +32,10 @@ pub(super) struct Node {
 }
 
 /// Where a cluster is, and how it is made if it is not there.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) enum Ground {
     /// Programs of this machine, each node in namespaces of its own.
-    Namespaces {
-        /// The folder of the programs.
-        programs: PathBuf,
-        managers: u8,
-        workers: u8,
-        /// Bytes of each manager's disk, in memory.
-        disk: Option<u64>,
-    },
+    Namespaces { place: Place, nodes: Nodes },
     /// Containers of docker-compose.
     Compose {
         /// The compose file.
@@ -65,35 +60,40 @@ impl Ground {
             Self::Compose { .. } => !fault.fills_disk(),
             // All its nodes are on one network of this machine, or on others' machines; a service manager is there.
             Self::Context { .. } => {
-                let unplugs = matches!(fault.0.does, Does::Stops | Does::Unplugs);
-                !unplugs && !fault.fills_disk() && !fault.is_of_network()
+                !matches!(fault.does, Does::Stops | Does::Unplugs | Does::FillsDisk) && !fault.is_of_network()
             }
         }
+    }
+
+    /// Whether the cluster is made for this run, and removed after it.
+    pub(super) fn is_temporary(&self) -> bool {
+        matches!(
+            self,
+            Self::Namespaces { .. } | Self::Compose { project: None, .. }
+        )
     }
 }
 
 /// A file on a manager's disk in memory, that leaves no room for others.
 const FILLER: &str = "filler";
 
-/// Whoever can be broken.
+/// A running cluster. Its nodes are named by their positions.
 #[derive(Debug)]
 pub(super) struct Cluster {
     /// Managers first.
     pub(super) nodes: Vec<Node>,
     pub(super) operator: Operator,
-    /// Where the managers' control services are, from here, if not at the nodes' own addresses.
-    pub(super) endpoints: Vec<String>,
     /// The words of a command line that is the operator's `bulkhead`.
     pub(super) words: Vec<String>,
     /// The probe, where that command line finds it.
     pub(super) probe: String,
-    pub(super) hands: Hands,
+    pub(super) backend: Backend,
 }
 
-/// With what a cluster is broken.
+/// What runs the nodes' programs.
 #[derive(Debug)]
-pub(super) enum Hands {
-    /// It is of this program's own making, and ends with it.
+pub(super) enum Backend {
+    /// This program does, and the cluster ends with it.
     Lab(Box<Lab>),
     Compose(Compose),
     Dev(Dev),
@@ -101,44 +101,28 @@ pub(super) enum Hands {
 
 impl Cluster {
     /// Makes the cluster, or finds it. `below` is where a new one lies.
-    pub(super) async fn at(
-        ground: &Ground,
-        switch: Option<Switch>,
-        below: &Path,
-        journal: &mut Journal,
-    ) -> anyhow::Result<Self> {
-        let (programs, managers, workers, disk) = match ground {
-            Ground::Compose { file, project } => {
-                return compose::at(file, project.as_deref(), below, journal).await;
-            }
-            Ground::Context { folder, program } => return dev::at(folder, program).await,
-            Ground::Namespaces {
-                programs,
-                managers,
-                workers,
-                disk,
-            } => (programs, managers, workers, disk),
-        };
-        let switch = switch.context("a cluster in namespaces has a network of its own")?;
-        let place = Place {
-            programs: programs.clone(),
-            below: below.to_owned(),
-            prefix: "cluster.",
-            network: Network::Namespaces(switch),
-            disk: *disk,
-        };
-        journal.before(Undo::Remove {
-            folder: below.to_owned(),
-        })?;
-        let (lab, _) = Lab::up(&place, *managers, *workers).await?;
-        let nodes = lab.managers.iter().chain(&lab.workers).map(node);
+    pub(super) async fn at(ground: &Ground, below: &Path, journal: &mut Journal) -> anyhow::Result<Self> {
+        match ground {
+            Ground::Namespaces { place, nodes } => Self::in_namespaces(place.clone(), *nodes, below).await,
+            Ground::Compose { file, project } => compose::at(file, project.as_deref(), below, journal).await,
+            Ground::Context { folder, program } => dev::at(folder, program).await,
+        }
+    }
+
+    async fn in_namespaces(mut place: Place, nodes: Nodes, below: &Path) -> anyhow::Result<Self> {
+        place.below = below.to_owned();
+        let (lab, _) = Lab::up(&place, nodes.managers, nodes.workers).await?;
+        let nodes = lab.machines().map(|machine| Node {
+            name: machine.name.clone(),
+            manager: machine.role == Role::Manager,
+            address: machine.ip,
+        });
         Ok(Self {
-            nodes: nodes.collect::<anyhow::Result<_>>()?,
+            nodes: nodes.collect(),
             operator: lab.operator()?.clone(),
-            endpoints: Vec::new(),
             words: lab.words()?,
             probe: place.program("bulkhead-probe")?.display().to_string(),
-            hands: Hands::Lab(Box::new(lab)),
+            backend: Backend::Lab(Box::new(lab)),
         })
     }
 
@@ -147,173 +131,165 @@ impl Cluster {
         self.nodes.iter().filter(|node| node.manager).count()
     }
 
+    /// The names of these nodes.
+    pub(super) fn names(&self, nodes: impl IntoIterator<Item = usize>) -> Vec<String> {
+        nodes.into_iter().map(|at| self.nodes[at].name.clone()).collect()
+    }
+
+    /// Whether its nodes are containers: each has a network only while it runs, and a new one with each start.
+    pub(super) fn is_of_containers(&self) -> bool {
+        matches!(self.backend, Backend::Compose(_))
+    }
+
     /// This program's address in the nodes' network, where it has one: of containers it is their gateway, which is this machine.
     pub(super) fn own_address(&self) -> Option<Ipv4Addr> {
-        match &self.hands {
-            Hands::Lab(lab) => match &lab.place().network {
-                Network::Namespaces(_) => Some(OWN_ADDRESS),
-                Network::Loopback(_) => None,
-            },
-            Hands::Compose(compose) => compose.gateway,
-            Hands::Dev(_) => None,
+        match &self.backend {
+            Backend::Lab(_) => Some(OWN_ADDRESS),
+            Backend::Compose(compose) => compose.gateway,
+            Backend::Dev(_) => None,
         }
     }
 
     /// Connections of a client of its own to each manager.
     pub(super) fn client(&self) -> anyhow::Result<Managers> {
         let managers = self.nodes.iter().filter(|node| node.manager);
-        let endpoints = match self.endpoints.is_empty() {
-            true => managers.map(|it| format!("{}:{PORT}", it.address)).collect(),
-            false => self.endpoints.clone(),
+        let endpoints = match &self.backend {
+            Backend::Dev(dev) => dev.endpoints.clone(),
+            _ => managers.map(|it| format!("{}:{PORT}", it.address)).collect(),
         };
         Managers::new(self.operator.clone(), endpoints)
     }
 
+    /// A new connection to the first manager.
+    pub(super) fn control(&self) -> anyhow::Result<Control> {
+        self.client()?.control(0)
+    }
+
     /// Runs `bulkhead` as its operator.
     pub(super) async fn bulkhead(&self, words: &[&str]) -> anyhow::Result<String> {
-        output(Command::new(&self.words[0]).args(&self.words[1..]).args(words)).await
+        tool::output(&self.words, words).await
     }
 
-    /// Stores the probe as an image.
-    pub(super) async fn pack_probe(&self, tag: &str) -> anyhow::Result<()> {
-        let entry = ["--entrypoint", "/bin/bulkhead-probe", "--entrypoint", "serve"];
-        let line = ["image", "pack", &self.probe, "-t", tag];
-        self.bulkhead(&[&line[..], &entry].concat()).await.map(drop)
-    }
-
-    /// Whether it is of this program's own making.
-    pub(super) fn is_own(&self) -> bool {
-        matches!(self.hands, Hands::Lab(_))
-    }
-
-    fn machine(&mut self, at: usize) -> Option<(&mut Machine, Place)> {
-        let Hands::Lab(lab) = &mut self.hands else {
-            return None;
-        };
-        let place = lab.place().clone();
-        let machine = lab.managers.iter_mut().chain(&mut lab.workers).nth(at)?;
-        Some((machine, place))
-    }
-
-    /// Kills all of a node; what starts it again is in the journal where it is not for [`Cluster::start`].
-    pub(super) async fn kill(&mut self, at: usize, journal: &mut Journal) -> anyhow::Result<Option<usize>> {
-        if let Some((machine, _)) = self.machine(at) {
-            return machine.kill().map(|()| None);
-        }
+    /// What has to be in the journal before this is done to a node, beside what concerns single processes. A lab needs nothing
+    /// there, since it ends with this program.
+    pub(super) fn undo(&self, does: Does, at: usize) -> anyhow::Result<Option<Undo>> {
         let name = &self.nodes[at].name;
-        match &self.hands {
-            Hands::Compose(compose) => compose.end(at, &["kill", "-s", "KILL"], journal).await.map(Some),
-            Hands::Dev(dev) => {
-                let undo = journal.before(dev.start(name)?)?;
-                self.bulkhead(&["dev", "kill", name]).await?;
-                Ok(Some(undo))
+        Ok(match (&self.backend, does) {
+            (Backend::Lab(_), _) => None,
+            (Backend::Compose(compose), Does::Kills | Does::Stops | Does::LosesStore) => {
+                Some(compose.start(at))
             }
-            Hands::Lab(_) => bail!("there is no node {at}"),
+            (Backend::Compose(compose), Does::Unplugs) => Some(compose.connect(at)),
+            (Backend::Dev(dev), Does::Kills | Does::LosesStore) => Some(dev.start(&self.words[0], name)?),
+            (_, Does::Drains) => {
+                let mut words: Vec<&str> = self.words.iter().map(String::as_str).collect();
+                words.extend(["node", "update", "--availability", "active", name]);
+                Some(Undo::run(format!("that {name} takes no tasks"), &words, None))
+            }
+            _ => None,
+        })
+    }
+
+    /// Kills all of a node.
+    pub(super) async fn kill(&mut self, at: usize) -> anyhow::Result<()> {
+        match &mut self.backend {
+            Backend::Lab(lab) => lab.machine_mut(at).kill(),
+            Backend::Compose(compose) => compose.docker(&["kill", "-s", "KILL"], at).await,
+            Backend::Dev(_) => self
+                .bulkhead(&["dev", "kill", &self.nodes[at].name])
+                .await
+                .map(drop),
         }
     }
 
     /// Asks a node's program to end; it need not have when this returns.
-    pub(super) async fn stop(&mut self, at: usize, journal: &mut Journal) -> anyhow::Result<Option<usize>> {
-        if let Some((machine, _)) = self.machine(at) {
-            bulkhead_lab::send(machine.pid()?, Signal::SIGTERM);
-            return Ok(None);
-        }
-        match &self.hands {
-            Hands::Compose(compose) => compose.end(at, &["stop", "-t", "8"], journal).await.map(Some),
-            _ => bail!("a node of a local cluster starts again by itself when it is asked to stop"),
+    pub(super) async fn stop(&self, at: usize) -> anyhow::Result<()> {
+        match &self.backend {
+            Backend::Lab(lab) => lab.machine(at).pid().map(|pid| send(pid, Signal::SIGTERM)),
+            Backend::Compose(compose) => compose.docker(&["stop", "-t", "8"], at).await,
+            Backend::Dev(_) => {
+                bail!("a node of a local cluster starts again by itself when it is asked to stop")
+            }
         }
     }
 
-    /// Starts a node that was killed or stopped, where the journal did not.
+    /// Starts a node that was killed or stopped, where the journal did not. A container may have another address then.
     pub(super) async fn start(&mut self, at: usize) -> anyhow::Result<()> {
-        if let Some((machine, _)) = self.machine(at) {
-            if machine.is_up() {
-                machine.stop().await?;
+        match &mut self.backend {
+            Backend::Lab(lab) => {
+                let machine = lab.machine_mut(at);
+                if machine.is_up() {
+                    machine.stop().await?;
+                }
+                machine.start()?;
             }
-            return machine.start();
-        }
-        self.look_again(at).await
-    }
-
-    /// Unplugs a node's network.
-    pub(super) async fn unplug(&mut self, at: usize, journal: &mut Journal) -> anyhow::Result<Option<usize>> {
-        match &self.hands {
-            Hands::Compose(compose) => {
-                let alias = &self.nodes[at].name;
-                compose.disconnect(at, alias, journal).await.map(Some)
-            }
-            _ => self.tool(at, "ip link set eth0 down", "").map(|()| None),
-        }
-    }
-
-    /// Plugs it in again, where the journal did not.
-    pub(super) async fn plug(&mut self, at: usize) -> anyhow::Result<()> {
-        match self.hands {
-            Hands::Compose(_) => self.look_again(at).await,
-            _ => self.tool(at, "ip link set eth0 up", ""),
-        }
-    }
-
-    /// A container may have another address once it started or was connected again.
-    async fn look_again(&mut self, at: usize) -> anyhow::Result<()> {
-        if let Hands::Compose(compose) = &self.hands {
-            self.nodes[at].address = compose.look_again(at).await?;
+            Backend::Compose(compose) => self.nodes[at].address = compose.look_again(at).await?,
+            Backend::Dev(_) => {}
         }
         Ok(())
     }
 
-    /// Kills a worker's agent alone.
-    pub(super) fn kill_agent(&self, at: usize) -> anyhow::Result<()> {
-        let is_agent = |pid: &u32| {
-            std::fs::read_to_string(format!("/proc/{pid}/comm"))
-                .is_ok_and(|name| name.trim() == "bulkhead-worker")
-        };
-        let agent = self.processes(at).into_iter().find(is_agent);
-        bulkhead_lab::send(agent.context("the worker has no agent now")?, Signal::SIGKILL);
+    /// Unplugs a node's network.
+    pub(super) async fn unplug(&self, at: usize) -> anyhow::Result<()> {
+        match &self.backend {
+            Backend::Compose(compose) => {
+                compose
+                    .docker(&["network", "disconnect", &compose.network], at)
+                    .await
+            }
+            _ => self.in_network(at, "ip link set eth0 down", ""),
+        }
+    }
+
+    /// Plugs it in again, where the journal did not. A container may have another address then.
+    pub(super) async fn plug(&mut self, at: usize) -> anyhow::Result<()> {
+        match &mut self.backend {
+            Backend::Compose(compose) => self.nodes[at].address = compose.look_again(at).await?,
+            _ => self.in_network(at, "ip link set eth0 up", "")?,
+        }
         Ok(())
     }
 
     /// Fills a manager's disk, or makes room again.
-    pub(super) fn fill(&mut self, at: usize, full: bool) -> anyhow::Result<()> {
-        let Some((machine, place)) = self.machine(at) else {
+    pub(super) fn fill(&self, at: usize, full: bool) -> anyhow::Result<()> {
+        let Backend::Lab(lab) = &self.backend else {
             bail!("only managers of a cluster in namespaces have a disk that can be filled");
         };
         anyhow::ensure!(
-            place.disk.is_some(),
+            lab.place().disk.is_some(),
             "the managers' disks are this machine's: --plan disk gives them others"
         );
-        let filler = machine.folder.join(FILLER);
+        let filler = lab.machine(at).folder.join(FILLER);
         if !full {
-            return std::fs::remove_file(&filler).context("the disk cannot be emptied");
+            return fs::remove_file(&filler).context("the disk cannot be emptied");
         }
-        let mut file = std::fs::File::create(&filler).context("the disk cannot be filled")?;
+        let mut file = fs::File::create(&filler).context("the disk cannot be filled")?;
         // To the last byte: what a fallocate would leave is room.
         let block = vec![0_u8; 1 << 16];
         for size in [block.len(), 512, 1] {
-            while std::io::Write::write_all(&mut file, &block[..size]).is_ok() {}
+            while file.write_all(&block[..size]).is_ok() {}
         }
         Ok(())
     }
 
     /// The folders of a manager's replicated store: one for each time that a cluster was begun anew.
-    pub(super) async fn stores(&self, at: usize) -> anyhow::Result<Vec<PathBuf>> {
-        let data = match &self.hands {
-            Hands::Lab(lab) => {
-                let machine = lab.managers.get(at);
-                machine.context("only managers have a store")?.folder.clone()
-            }
-            Hands::Compose(compose) => compose.data(at).await?,
-            Hands::Dev(dev) => dev.folder()?.join(&self.nodes[at].name).join("data"),
+    pub(super) fn stores(&self, at: usize) -> anyhow::Result<Vec<PathBuf>> {
+        let data = match &self.backend {
+            Backend::Lab(lab) => lab
+                .managers
+                .get(at)
+                .context("only managers have a store")?
+                .folder
+                .clone(),
+            Backend::Compose(compose) => compose.data(at)?,
+            Backend::Dev(dev) => dev.folder()?.join(&self.nodes[at].name).join("data"),
         };
         let unreadable = || format!("could not read {}", data.display());
         let mut stores = Vec::new();
-        for entry in std::fs::read_dir(&data).with_context(unreadable)? {
-            let path = entry.with_context(unreadable)?.path();
-            if path
-                .file_name()
-                .is_some_and(|name| is_store(&name.to_string_lossy()))
-            {
-                stores.push(path);
+        for entry in fs::read_dir(&data).with_context(unreadable)? {
+            let entry = entry.with_context(unreadable)?;
+            if is_store(&entry.file_name().to_string_lossy()) {
+                stores.push(entry.path());
             }
         }
         anyhow::ensure!(!stores.is_empty(), "there is no store in {}", data.display());
@@ -322,87 +298,68 @@ impl Cluster {
 
     /// The processes of a node: none while it is down, or where they are on another machine.
     pub(super) fn processes(&self, at: usize) -> Vec<u32> {
-        match &self.hands {
-            Hands::Lab(lab) => {
-                let machine = lab.managers.iter().chain(&lab.workers).nth(at);
-                machine
-                    .and_then(|machine| machine.processes().ok())
-                    .unwrap_or_default()
-            }
-            Hands::Compose(compose) => match compose.pid(at) {
-                Ok(pid) if pid > 0 => system::tree(pid),
-                _ => Vec::new(),
-            },
-            Hands::Dev(dev) => dev.processes(&self.nodes[at].name),
-        }
+        let found = match &self.backend {
+            Backend::Lab(lab) => lab.machine(at).processes(),
+            Backend::Compose(compose) => compose.pid(at).map(system::tree),
+            Backend::Dev(dev) => dev.processes(&self.nodes[at].name),
+        };
+        found.unwrap_or_default()
     }
 
-    /// Runs a command line in the network of a node.
-    pub(super) fn tool(&self, at: usize, line: &str, input: &str) -> anyhow::Result<()> {
-        match &self.hands {
-            Hands::Lab(lab) => {
-                let machine = lab.managers.iter().chain(&lab.workers).nth(at);
-                let namespace = machine.and_then(|machine| machine.namespace.as_ref());
+    /// Runs a command line in the network namespace of a node.
+    pub(super) fn in_network(&self, at: usize, line: &str, input: &str) -> anyhow::Result<()> {
+        match &self.backend {
+            Backend::Lab(lab) => {
+                let namespace = lab.machine(at).namespace.as_ref();
                 namespace
                     .context("it has no network of its own")?
                     .tool(line, input)
             }
-            Hands::Compose(compose) => {
-                let pid = compose.pid(at)?;
-                anyhow::ensure!(pid > 0, "the container does not run");
-                Namespace::of(pid)?.tool(line, input)
-            }
-            Hands::Dev(_) => bail!(
+            Backend::Compose(compose) => Namespace::of(compose.pid(at)?)?.tool(line, input),
+            Backend::Dev(_) => bail!(
                 "the nodes of a local cluster have one network; use `live` without --target for partitions"
             ),
         }
     }
 
-    /// Nodes whose programs ended by themselves since this was asked last, and how. They are started again a moment later,
-    /// as a service manager would.
-    pub(super) fn ended(&mut self) -> anyhow::Result<Vec<(usize, String)>> {
-        let Hands::Lab(lab) = &mut self.hands else {
-            return Ok(Vec::new()); // docker and `bulkhead dev` start theirs again
-        };
-        let mut ended = Vec::new();
-        for (at, machine) in lab.managers.iter_mut().chain(&mut lab.workers).enumerate() {
-            if let Some(status) = machine.ended()? {
-                ended.push((at, status.to_string()));
-            }
+    /// How a node's program ended, if it did so by itself since this was asked last. It is started again a moment later, as a
+    /// service manager would.
+    pub(super) fn ended(&mut self, at: usize) -> anyhow::Result<Option<String>> {
+        match &mut self.backend {
+            Backend::Lab(lab) => Ok(lab.machine_mut(at).ended()?.map(|status| status.to_string())),
+            _ => Ok(None), // docker and `bulkhead dev` start theirs again
         }
-        Ok(ended)
     }
 
     /// What a node's programs logged.
     pub(super) async fn log(&self, at: usize) -> anyhow::Result<Vec<u8>> {
-        let name = &self.nodes[at].name;
-        match &self.hands {
-            Hands::Lab(lab) => {
-                let path = lab.path().join(format!("{name}.log"));
-                std::fs::read(&path).with_context(|| format!("could not read {}", path.display()))
-            }
-            Hands::Compose(compose) => compose.log(at).await,
-            Hands::Dev(dev) => {
+        match &self.backend {
+            Backend::Lab(lab) => Ok(fs::read(lab.machine(at).log())?),
+            Backend::Compose(compose) => compose.log(at).await,
+            Backend::Dev(dev) => {
                 dev.folder()?;
-                Ok(self.bulkhead(&["dev", "logs", name]).await?.into_bytes())
+                Ok(self
+                    .bulkhead(&["dev", "logs", &self.nodes[at].name])
+                    .await?
+                    .into())
             }
         }
     }
 
     /// The folders in which all that nodes keep lies, as far as they are on this machine.
     pub(super) async fn disks(&self) -> anyhow::Result<Vec<PathBuf>> {
-        match &self.hands {
-            Hands::Lab(lab) => Ok(vec![lab.path().to_owned()]),
-            Hands::Compose(compose) => compose.volumes().await,
-            Hands::Dev(dev) => Ok(dev.folder().into_iter().map(Path::to_owned).collect()),
+        match &self.backend {
+            Backend::Lab(lab) => Ok(vec![lab.path().to_owned()]),
+            Backend::Compose(compose) => compose::volumes(&compose.project, &[]).await,
+            Backend::Dev(dev) => Ok(dev.folder().into_iter().map(Path::to_owned).collect()),
         }
     }
 
     /// The control groups that its launchers made; those of docker, or of a cluster that stays, are not this program's.
     pub(super) fn groups(&self) -> Vec<PathBuf> {
-        match &self.hands {
-            Hands::Lab(lab) => lab.workers.iter().flat_map(|it| groups_of(&it.folder)).collect(),
-            Hands::Compose(_) | Hands::Dev(_) => Vec::new(),
+        match &self.backend {
+            Backend::Lab(lab) => lab.workers.iter().flat_map(|it| groups_of(&it.folder)).collect(),
+            _ => Vec::new(),
         }
     }
 }
@@ -411,28 +368,4 @@ impl Cluster {
 fn is_store(name: &str) -> bool {
     let epoch = name.strip_prefix("raft-");
     name == "raft" || epoch.is_some_and(|it| it.parse::<u64>().is_ok())
-}
-
-fn node(machine: &Machine) -> anyhow::Result<Node> {
-    let host = machine.address.split(':').next().unwrap_or_default();
-    Ok(Node {
-        name: machine.name.clone(),
-        manager: machine.role == Role::Manager,
-        address: host
-            .parse()
-            .with_context(|| format!("{host} is no IPv4 address"))?,
-    })
-}
-
-/// Runs a command; what it printed.
-pub(super) async fn output(command: &mut Command) -> anyhow::Result<String> {
-    let name = command.as_std().get_program().to_string_lossy().into_owned();
-    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
-    let output = output.with_context(|| match name.starts_with("docker") {
-        true => format!("{name} could not be run; on Debian: apt-get install -y docker.io docker-compose"),
-        false => format!("{name} could not be run"),
-    })?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "{name} failed: {}", said.trim());
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

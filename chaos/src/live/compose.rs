@@ -1,85 +1,88 @@
-//! A cluster of docker-compose. Containers get no privilege for this: who breaks them enters their networks from outside.
+//! A cluster of docker-compose. Containers get no privilege for this: the driver enters their networks from outside.
 
-use std::collections::BTreeMap;
+use std::cell::Cell;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use bulkhead_lab::client::{Operator, until};
-use serde::Deserialize;
-use tokio::process::Command;
+use bulkhead_lab::tool;
+use serde_json::Value;
 
-use super::cluster::{Cluster, Hands, Node, output};
+use super::cluster::{Backend, Cluster, Node};
 use super::journal::{Journal, Undo};
 
 /// The first start of all containers, on a machine that has other things to do.
 const UP: Duration = Duration::from_secs(120);
 
-/// What `docker inspect` says of a container, as far as it matters.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Inspected {
-    id: String,
-    config: Config,
-    state: State,
-    network_settings: NetworkSettings,
-    mounts: Vec<Mount>,
-}
-
-/// What of this machine a container sees, and where.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Mount {
-    source: PathBuf,
-    destination: PathBuf,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Config {
-    labels: BTreeMap<String, String>,
-    cmd: Option<Vec<String>>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct State {
-    pid: u32,
-    health: Option<Health>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Health {
-    status: String,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct NetworkSettings {
-    networks: BTreeMap<String, Endpoint>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Endpoint {
-    #[serde(rename = "IPAddress")]
-    address: String,
-    #[serde(rename = "Gateway")]
-    gateway: String,
-}
-
 /// A project and its containers.
 #[derive(Debug)]
 pub(super) struct Compose {
-    project: String,
+    pub(super) project: String,
     /// Of each node.
-    containers: Vec<String>,
-    network: String,
+    containers: Vec<Container>,
+    pub(super) network: String,
     /// This machine's address in it.
     pub(super) gateway: Option<Ipv4Addr>,
-    pids: Mutex<Vec<u32>>,
+}
+
+/// The container of a node, as `docker inspect` described it last.
+#[derive(Debug)]
+struct Container {
+    id: String,
+    /// The name of its service, which is that of its node.
+    name: String,
+    manager: bool,
+    healthy: bool,
+    /// Its first process, as this machine counts; 0 while it does not run.
+    pid: Cell<u32>,
+    /// Where the volume for its `--data` is on this machine.
+    data: Option<PathBuf>,
+    /// `IPAddress` and `Gateway` for the name of each network.
+    networks: Value,
+}
+
+impl Container {
+    /// Reads what `docker inspect` says; `None` for the command line and other containers that are no nodes.
+    fn parse(inspected: &Value) -> Option<Self> {
+        let (config, state) = (&inspected["Config"], &inspected["State"]);
+        let command: Vec<&str> = config["Cmd"]
+            .as_array()?
+            .iter()
+            .filter_map(Value::as_str)
+            .collect();
+        let manager = match command.first()?.rsplit('/').next()? {
+            "bulkhead-manager" => true,
+            "bulkhead-launcher" => false,
+            _ => return None,
+        };
+        let data = command.iter().skip_while(|word| **word != "--data").nth(1);
+        let holds_data = |mount: &&Value| mount["Destination"].as_str().map(Path::new) == data.map(Path::new);
+        let volume = inspected["Mounts"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(holds_data);
+        let service = &config["Labels"]["com.docker.compose.service"];
+        Some(Self {
+            id: inspected["Id"].as_str()?.to_owned(),
+            name: service.as_str().unwrap_or_default().to_owned(),
+            manager,
+            healthy: state["Health"]["Status"] == "healthy",
+            pid: Cell::new(state["Pid"].as_u64()?.try_into().ok()?),
+            data: volume.and_then(|it| it["Source"].as_str()).map(PathBuf::from),
+            networks: inspected["NetworkSettings"]["Networks"].clone(),
+        })
+    }
+
+    /// Its address in a network, or that network's gateway.
+    fn address(&self, network: &str, field: &str) -> anyhow::Result<Ipv4Addr> {
+        let address = self.networks[network][field]
+            .as_str()
+            .and_then(|it| it.parse().ok());
+        address.with_context(|| format!("container {} has no address in {network}", self.id))
+    }
 }
 
 /// Brings a project up, or takes the one that runs.
@@ -89,242 +92,197 @@ pub(super) async fn at(
     below: &Path,
     journal: &mut Journal,
 ) -> anyhow::Result<Cluster> {
+    let (own, path) = (
+        format!("bulkhead-chaos-{}", std::process::id()),
+        file.display().to_string(),
+    );
     anyhow::ensure!(
         file.is_file(),
-        "{} is not there: name the compose file, which is chaos/compose/docker-compose.yml in the source",
-        file.display()
+        "{path} is not there: name the compose file, which is chaos/compose/docker-compose.yml in the source"
     );
-    let own = format!("bulkhead-chaos-{}", std::process::id());
-    let (name, path) = (project.unwrap_or(&own), file.display().to_string());
+    let name = project.unwrap_or(&own);
     let compose = ["docker-compose", "-f", &path, "-p", name];
     if project.is_none() {
-        journal.before(Undo::Remove {
-            folder: below.to_owned(),
-        })?;
-        let down = ["down", "-v", "--remove-orphans", "-t", "2"];
-        let what = format!("the compose project {name}");
-        journal.before(Undo::run(what, &[&compose[..], &down].concat(), None))?;
-        output(Command::new(compose[0]).args(&compose[1..]).args(["up", "-d"])).await?;
+        let down = [&compose[..], &["down", "-v", "--remove-orphans", "-t", "2"]].concat();
+        journal.before(Undo::run(format!("the compose project {name}"), &down, None))?;
+        tool::output(&compose, &["up", "-d"]).await?;
     }
-    let of_it = |one: &&Inspected| one.config.cmd.as_ref().is_some_and(|it| role(it).is_some());
-    let mut all = Vec::new();
+    let mut containers = Vec::new();
     until("the containers are healthy", UP, async || {
-        all = inspect(name).await.unwrap_or_default();
-        let mut nodes = all.iter().filter(of_it).peekable();
-        nodes.peek().is_some()
-            && nodes.all(|one| one.state.health.as_ref().is_some_and(|it| it.status == "healthy"))
+        containers = inspect(name).await.unwrap_or_default();
+        !containers.is_empty() && containers.iter().all(|it| it.healthy)
     })
     .await
     .with_context(|| format!("project {name}: `docker-compose -p {name} ps` shows its containers"))?;
-    let named = |one: &Inspected| {
-        let worker = one.config.cmd.as_ref().and_then(|it| role(it)) != Some(Role::Manager);
-        let service = one.config.labels.get("com.docker.compose.service").cloned();
-        (worker, service.unwrap_or_default())
-    };
-    let mut found: Vec<&Inspected> = all.iter().filter(of_it).collect();
-    found.sort_by_key(|one| named(one));
-    let first = found.first().context("there is no container")?;
-    let (network, endpoint) = first
-        .network_settings
-        .networks
-        .first_key_value()
-        .context("no network")?;
-    let node = |one: &&Inspected| {
-        let (worker, name) = named(one);
-        anyhow::Ok(Node {
-            name,
-            manager: !worker,
-            address: address(one, network)?,
-        })
-    };
-    let key = volume(name, "operator")
-        .await?
-        .join("bulkhead/contexts/default/key");
-    let cli = ["run", "--rm", "-T", "cli"];
+    containers.sort_by_key(|it| (!it.manager, it.name.clone()));
+    let networks = containers[0].networks.as_object();
+    let network = networks
+        .and_then(|it| it.keys().min())
+        .context("no network")?
+        .clone();
+    let mut nodes = Vec::new();
+    for container in &containers {
+        nodes.push(Node {
+            name: container.name.clone(),
+            manager: container.manager,
+            address: container.address(&network, "IPAddress")?,
+        });
+    }
+    let volume = volumes(name, &["--filter", "label=com.docker.compose.volume=operator"]).await;
+    let volume = volume.with_context(|| format!("project {name} has no volume `operator`"))?;
+    let key = volume[0].join("bulkhead/contexts/default/key");
+    let cli = [&compose[..], &["run", "--rm", "-T", "cli"]].concat();
     Ok(Cluster {
-        nodes: found.iter().map(node).collect::<anyhow::Result<_>>()?,
+        nodes,
         operator: Operator::borrow(&key, below).context("the operator's key is in the volume `operator`")?,
-        endpoints: Vec::new(),
-        words: [&compose[..], &cli]
-            .concat()
-            .into_iter()
-            .map(str::to_owned)
-            .collect(),
+        words: cli.into_iter().map(str::to_owned).collect(),
         probe: "/bin/bulkhead-probe".to_owned(),
-        hands: Hands::Compose(Compose {
-            containers: found.iter().map(|one| one.id.clone()).collect(),
-            pids: Mutex::new(found.iter().map(|one| one.state.pid).collect()),
-            gateway: endpoint.gateway.parse().ok(),
-            network: network.clone(),
+        backend: Backend::Compose(Compose {
             project: name.to_owned(),
+            gateway: containers[0].address(&network, "Gateway").ok(),
+            containers,
+            network,
         }),
     })
 }
 
 impl Compose {
-    /// The first process of a container, as this machine counts; 0 while it does not run.
+    /// The first process of a container, as this machine counts. Fails while it does not run.
     pub(super) fn pid(&self, at: usize) -> anyhow::Result<u32> {
-        let mut pids = self.pids.lock().unwrap_or_else(PoisonError::into_inner);
-        if pids[at] == 0 || !Path::new(&format!("/proc/{}", pids[at])).exists() {
-            pids[at] = pid(&self.containers[at])?;
+        let Container { id, pid, .. } = &self.containers[at];
+        if pid.get() == 0 || !Path::new(&format!("/proc/{}", pid.get())).exists() {
+            pid.set(pid_of(id)?);
         }
-        Ok(pids[at])
+        anyhow::ensure!(pid.get() > 0, "the container does not run");
+        Ok(pid.get())
     }
 
-    pub(super) fn rules(&self, at: usize) -> Undo {
-        Undo::Rules {
-            container: self.containers[at].clone(),
-        }
+    /// What takes our rules out of the network of each container.
+    pub(super) fn rules(&self) -> impl Iterator<Item = Undo> {
+        self.containers.iter().map(|it| Undo::Rules {
+            container: it.id.clone(),
+        })
     }
 
-    /// Ends a container, in one way or another. It is started by the journal.
-    pub(super) async fn end(&self, at: usize, how: &[&str], journal: &mut Journal) -> anyhow::Result<usize> {
-        let container = self.containers[at].as_str();
-        let what = format!("the end of container {container}");
-        let undo = journal.before(Undo::run(what, &["docker", "start", container], None))?;
-        docker(&[how, &[container]].concat()).await?;
-        Ok(undo)
+    /// What starts a container again.
+    pub(super) fn start(&self, at: usize) -> Undo {
+        let id = &self.containers[at].id;
+        Undo::run(
+            format!("the end of container {id}"),
+            &["docker", "start", id],
+            None,
+        )
     }
 
-    /// Takes a container out of its network. It is connected again by the journal.
-    pub(super) async fn disconnect(
-        &self,
-        at: usize,
-        alias: &str,
-        journal: &mut Journal,
-    ) -> anyhow::Result<usize> {
-        let (container, network) = (self.containers[at].as_str(), self.network.as_str());
-        let connect = [
-            "docker", "network", "connect", "--alias", alias, network, container,
-        ];
-        let what = format!("container {container} without network {network}");
-        let undo = journal.before(Undo::run(what, &connect, Some("already exists")))?;
-        docker(&["network", "disconnect", network, container]).await?;
-        Ok(undo)
+    /// What connects a container to its network again.
+    pub(super) fn connect(&self, at: usize) -> Undo {
+        let (Container { id, name, .. }, network) = (&self.containers[at], &self.network);
+        let connect = ["docker", "network", "connect", "--alias", name, network, id];
+        let what = format!("container {id} without network {network}");
+        Undo::run(what, &connect, Some("already exists"))
     }
 
-    async fn inspected(&self, at: usize) -> anyhow::Result<Inspected> {
+    /// Runs a command of docker whose last word is a container.
+    pub(super) async fn docker(&self, words: &[&str], at: usize) -> anyhow::Result<()> {
+        docker(words, &self.containers[at].id).await.map(drop)
+    }
+
+    /// Inspects a container again, and returns its address, which may be another after a start.
+    pub(super) async fn look_again(&mut self, at: usize) -> anyhow::Result<Ipv4Addr> {
         let mut all = inspect(&self.project).await?.into_iter();
-        let one = all.find(|one| one.id == self.containers[at]);
-        one.context("the container is gone")
-    }
-
-    /// Its address, which may be another after a start.
-    pub(super) async fn look_again(&self, at: usize) -> anyhow::Result<Ipv4Addr> {
-        let one = self.inspected(at).await?;
-        self.pids.lock().unwrap_or_else(PoisonError::into_inner)[at] = one.state.pid;
-        address(&one, &self.network)
+        let again = all.find(|it| it.id == self.containers[at].id);
+        self.containers[at] = again.context("the container is gone")?;
+        self.containers[at].address(&self.network, "IPAddress")
     }
 
     pub(super) async fn log(&self, at: usize) -> anyhow::Result<Vec<u8>> {
-        let mut logs = Command::new("docker");
-        let output = logs.args(["logs", &self.containers[at]]).output().await?;
+        let mut logs = tokio::process::Command::new("docker");
+        let output = logs.args(["logs", &self.containers[at].id]).output().await?;
         Ok([output.stdout, output.stderr].concat())
     }
 
     /// Where a node's data folder is on this machine.
-    pub(super) async fn data(&self, at: usize) -> anyhow::Result<PathBuf> {
-        let one = self.inspected(at).await?;
-        let data = data_of(one.config.cmd.as_deref().unwrap_or_default());
-        let mount = one
-            .mounts
-            .iter()
-            .find(|it| Some(it.destination.as_path()) == data);
-        let mount = mount.with_context(|| format!("container {} has no volume for its --data", one.id))?;
-        Ok(mount.source.clone())
+    pub(super) fn data(&self, at: usize) -> anyhow::Result<PathBuf> {
+        let Container { id, data, .. } = &self.containers[at];
+        let data = data.clone();
+        data.with_context(|| format!("container {id} has no volume for its --data"))
     }
-
-    /// Where the volumes of the project are on this machine.
-    pub(super) async fn volumes(&self) -> anyhow::Result<Vec<PathBuf>> {
-        let filter = format!("label=com.docker.compose.project={}", self.project);
-        let names = docker(&["volume", "ls", "-q", "--filter", &filter]).await?;
-        let line = ["volume", "inspect", "-f", "{{.Mountpoint}}"];
-        let places = docker(&[&line[..], &Vec::from_iter(names.split_whitespace())].concat()).await?;
-        Ok(places.lines().map(PathBuf::from).collect())
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Role {
-    Manager,
-    Worker,
-}
-
-/// What a container's program makes of it; the command line and others are no nodes.
-fn role(command: &[String]) -> Option<Role> {
-    match command
-        .first()
-        .map(|it| it.rsplit('/').next().unwrap_or_default())
-    {
-        Some("bulkhead-manager") => Some(Role::Manager),
-        Some("bulkhead-launcher") => Some(Role::Worker),
-        _ => None,
-    }
-}
-
-/// The folder that a program's command line names.
-fn data_of(command: &[String]) -> Option<&Path> {
-    let at = command.iter().position(|word| word == "--data")?;
-    command.get(at + 1).map(Path::new)
-}
-
-fn address(one: &Inspected, network: &str) -> anyhow::Result<Ipv4Addr> {
-    let endpoint = one.network_settings.networks.get(network);
-    let address = endpoint.map(|it| it.address.as_str()).unwrap_or_default();
-    address
-        .parse()
-        .with_context(|| format!("container {} has no address in {network}", one.id))
 }
 
 /// The first process of a container; 0 while it does not run.
-pub(super) fn pid(container: &str) -> anyhow::Result<u32> {
-    let output = std::process::Command::new("docker")
-        .args(["inspect", "-f", "{{.State.Pid}}", container])
-        .output()
-        .context("docker could not be run")?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    text.trim()
-        .parse()
-        .with_context(|| format!("there is no container {container}"))
+pub(super) fn pid_of(container: &str) -> anyhow::Result<u32> {
+    let command = tool::command(&["docker", "inspect", "-f", "{{.State.Pid}}", container]);
+    let pid = tool::run(command, "").with_context(|| format!("there is no container {container}"))?;
+    Ok(pid.trim().parse()?)
 }
 
-async fn inspect(project: &str) -> anyhow::Result<Vec<Inspected>> {
+/// The containers of a project that are nodes.
+async fn inspect(project: &str) -> anyhow::Result<Vec<Container>> {
     let filter = format!("label=com.docker.compose.project={project}");
-    let listed = docker(&["ps", "-aq", "--no-trunc", "--filter", &filter]).await?;
-    let ids: Vec<&str> = listed.split_whitespace().collect();
-    if ids.is_empty() {
-        bail!("there is no container of project {project}");
-    }
-    let text = docker(&[&["inspect"], &ids[..]].concat()).await?;
-    serde_json::from_str(&text).context("docker inspect says what this program does not know")
+    let ids = tool::output(&["docker", "ps", "-aq", "--no-trunc"], &["--filter", &filter]).await?;
+    anyhow::ensure!(
+        !ids.trim().is_empty(),
+        "there is no container of project {project}"
+    );
+    let all: Vec<Value> = serde_json::from_str(&docker(&["inspect"], &ids).await?)
+        .context("docker inspect says what this program does not know")?;
+    Ok(all.iter().filter_map(Container::parse).collect())
 }
 
-async fn volume(project: &str, name: &str) -> anyhow::Result<PathBuf> {
-    let of_project = format!("label=com.docker.compose.project={project}");
-    let named = format!("label=com.docker.compose.volume={name}");
-    let found = docker(&["volume", "ls", "-q", "--filter", &of_project, "--filter", &named]).await?;
-    let found = found.trim();
-    anyhow::ensure!(!found.is_empty(), "project {project} has no volume `{name}`");
-    let place = docker(&["volume", "inspect", "-f", "{{.Mountpoint}}", found]).await?;
-    Ok(PathBuf::from(place.trim()))
+/// Where the volumes of a project that pass these filters are on this machine. Fails if there is none.
+pub(super) async fn volumes(project: &str, filters: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
+    let filter = format!("label=com.docker.compose.project={project}");
+    let names = tool::output(&["docker", "volume", "ls", "-q", "--filter", &filter], filters).await?;
+    let places = docker(&["volume", "inspect", "-f", "{{.Mountpoint}}"], &names).await?;
+    Ok(places.lines().map(PathBuf::from).collect())
 }
 
-async fn docker(words: &[&str]) -> anyhow::Result<String> {
-    output(Command::new("docker").args(words)).await
+/// Runs a command of docker for objects whose names are set apart by white space, as docker lists them.
+async fn docker(words: &[&str], objects: &str) -> anyhow::Result<String> {
+    let objects: Vec<&str> = objects.split_whitespace().collect();
+    tool::output(&["docker"], &[words, &objects].concat()).await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn container(command: &str) -> Option<Container> {
+        Container::parse(&serde_json::json!({
+            "Id": "c0ffee",
+            "Config": {
+                "Cmd": Vec::from_iter(command.split(' ')),
+                "Labels": { "com.docker.compose.service": "manager-1" },
+            },
+            "State": { "Pid": 42, "Health": { "Status": "healthy" } },
+            "Mounts": [
+                { "Source": "/volumes/run", "Destination": "/run" },
+                { "Source": "/volumes/data", "Destination": "/data/manager" },
+            ],
+            "NetworkSettings": { "Networks": { "lab": { "IPAddress": "172.18.0.2", "Gateway": "" } } },
+        }))
+    }
+
     #[test]
     fn a_container_is_what_its_program_makes_it() {
-        let role = |line: &str| role(&line.split(' ').map(str::to_owned).collect::<Vec<_>>());
-        assert_eq!(role("bulkhead-manager --data /d"), Some(Role::Manager));
-        assert_eq!(role("/bin/bulkhead-launcher --data /d"), Some(Role::Worker));
-        assert_eq!(role("bulkhead cluster init"), None);
-        let line = ["bulkhead-manager", "--data", "/data/manager"].map(str::to_owned);
-        assert_eq!(data_of(&line), Some(Path::new("/data/manager")));
-        assert_eq!(data_of(&line[..2]), None);
+        let manager = container("bulkhead-manager --data /data/manager").expect("a node");
+        assert!(manager.manager && manager.healthy);
+        assert_eq!(
+            (&*manager.id, &*manager.name, manager.pid.get()),
+            ("c0ffee", "manager-1", 42)
+        );
+        assert_eq!(manager.data, Some("/volumes/data".into()));
+        assert_eq!(
+            manager.address("lab", "IPAddress").ok(),
+            Some([172, 18, 0, 2].into())
+        );
+        assert!(manager.address("lab", "Gateway").is_err() && manager.address("other", "IPAddress").is_err());
+        assert_eq!(container("bulkhead-manager --data").expect("a node").data, None);
+        assert!(
+            !container("/bin/bulkhead-launcher --data /d")
+                .expect("a node")
+                .manager
+        );
+        assert!(container("bulkhead cluster init").is_none());
     }
 }

@@ -8,19 +8,20 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use bulkhead_lab::client::Operator;
-use bulkhead_lab::{nodes, system};
+use bulkhead_lab::{nodes, system, tool};
 use bulkhead_proto::wire::{self, Role};
 use serde_json::Value;
 
-use super::cluster::{Cluster, Hands, Node};
+use super::cluster::{Backend, Cluster, Node};
 use super::journal::Undo;
+use crate::settled::is_machine;
 
 /// What there is of its programs here.
 #[derive(Debug)]
 pub(super) struct Dev {
     context: String,
-    /// The command line's.
-    program: PathBuf,
+    /// Where the managers' control services are.
+    pub(super) endpoints: Vec<String>,
     /// Of a local cluster.
     folder: Option<PathBuf>,
 }
@@ -43,38 +44,34 @@ pub(super) async fn at(folder: &Path, program: &Path) -> anyhow::Result<Cluster>
         }
     }
     let mut all = answer?;
-    all.retain(|node| matches!(node.role(), Role::Manager | Role::Worker));
+    all.retain(is_machine);
     all.sort_by_key(|node| (node.role() != Role::Manager, node.name.clone()));
     let managers = all.iter().filter(|node| node.role() == Role::Manager);
-    let mut cluster = Cluster {
-        endpoints: managers.map(|node| node.address.clone()).collect(),
-        nodes: all.iter().map(node).collect::<anyhow::Result<_>>()?,
-        operator,
-        words: vec![program.display().to_string(), "--context".into(), context.clone()],
-        probe: program.with_file_name("bulkhead-probe").display().to_string(),
-        hands: Hands::Dev(Dev {
-            context: context.clone(),
-            program: program.to_owned(),
-            folder: None,
-        }),
-    };
+    let endpoints = managers.map(|node| node.address.clone()).collect();
+    let nodes: Vec<Node> = all.iter().map(node).collect::<anyhow::Result<_>>()?;
+    let words = vec![program.display().to_string(), "--context".into(), context.clone()];
     // It is local where the local cluster has the same managers at the same addresses.
-    let local = cluster.bulkhead(&["--format", "json", "dev", "status"]).await;
+    let local = tool::output(&words, &["--format", "json", "dev", "status"]).await;
     let local: Vec<Value> = serde_json::from_str(&local.unwrap_or_default()).unwrap_or_default();
     let is_local = |node: &Node| {
         let its = local.iter().find(|it| it["name"] == node.name.as_str());
         let address = its.and_then(|it| it["address"].as_str());
         address.is_some_and(|at| at.starts_with(&node.address.to_string()))
     };
-    if cluster.nodes.iter().filter(|node| node.manager).all(is_local) {
-        let folder = std::env::var_os("BULKHEAD_DEV_DIR");
-        cluster.hands = Hands::Dev(Dev {
+    let is_local = nodes.iter().filter(|node| node.manager).all(is_local);
+    let folder = std::env::var_os("BULKHEAD_DEV_DIR").unwrap_or_else(|| "/var/lib/bulkhead-dev".into());
+    let folder = is_local.then(|| folder.into());
+    Ok(Cluster {
+        nodes,
+        operator,
+        words,
+        probe: program.with_file_name("bulkhead-probe").display().to_string(),
+        backend: Backend::Dev(Dev {
             context,
-            program: program.to_owned(),
-            folder: Some(folder.map_or_else(|| "/var/lib/bulkhead-dev".into(), PathBuf::from)),
-        });
-    }
-    Ok(cluster)
+            endpoints,
+            folder,
+        }),
+    })
 }
 
 fn node(node: &wire::Node) -> anyhow::Result<Node> {
@@ -106,28 +103,15 @@ impl Dev {
         })
     }
 
-    /// What starts a node again.
-    pub(super) fn start(&self, name: &str) -> anyhow::Result<Undo> {
+    /// What starts a node again, with the command line's program.
+    pub(super) fn start(&self, program: &str, name: &str) -> anyhow::Result<Undo> {
         let folder = format!("BULKHEAD_DEV_DIR={}", self.folder()?.display());
-        let program = self.program.display().to_string();
-        let words = ["env", &folder, &program, "dev", "start", name];
+        let words = ["env", &folder, program, "dev", "start", name];
         Ok(Undo::run(format!("the end of {name}"), &words, None))
     }
 
     /// The processes of a node, by its folder.
-    pub(super) fn processes(&self, name: &str) -> Vec<u32> {
-        let Some(folder) = self.folder.as_ref().map(|it| it.join(name)) else {
-            return Vec::new();
-        };
-        let of_it = |pid: &u32| {
-            let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            let line = String::from_utf8_lossy(&line).into_owned();
-            line.split('\0').any(|word| Path::new(word).starts_with(&folder))
-        };
-        let first = system::processes().into_iter().filter(of_it);
-        let mut pids: Vec<u32> = first.flat_map(system::tree).collect();
-        pids.sort_unstable();
-        pids.dedup();
-        pids
+    pub(super) fn processes(&self, name: &str) -> anyhow::Result<Vec<u32>> {
+        Ok(system::trees(system::naming(&self.folder()?.join(name))))
     }
 }

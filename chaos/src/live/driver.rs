@@ -1,28 +1,28 @@
 //! Breaks a cluster, fault by fault, and mends it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_lab::client::{Control, new_id};
+use bulkhead_lab::client::Control;
 use bulkhead_lab::{PORT, clock, descriptors, send, system};
-use bulkhead_proto::wire::{Availability, RotateRootRequest, UpdateNodeRequest};
+use bulkhead_proto::wire::Availability;
 use nix::sys::signal::Signal;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tokio_util::task::AbortOnDropHandle;
 
 use super::campaign::Stop;
-use super::cluster::{Cluster, Hands, Node};
+use super::cluster::{Backend, Cluster};
 use super::fault::{Does, Fault, Strike, Target, Whom};
 use super::journal::{Journal, Undo, Was};
 use super::judge::Done;
-use super::links::{Cut, Detour, Links, There};
-use super::proxy::{Harm, Proxy};
+use super::links::{self, Cut, Detour, Links, There};
+use super::proxy::{self, Harm};
 use super::record::{Record, What};
 use super::watch::sample;
-use crate::client::{CALL, Client};
+use crate::client::{CALL, Client, node_update, rotation};
 
 /// Between two looks at the programs.
 const LOOK: Duration = Duration::from_millis(200);
@@ -40,7 +40,7 @@ const RUNS: Duration = Duration::from_millis(10);
 const DRIVER: u64 = 1_000;
 
 /// A fault that lasts.
-struct Under {
+struct Active {
     number: usize,
     fault: Fault,
     nodes: Vec<usize>,
@@ -49,30 +49,26 @@ struct Under {
     undo: Vec<usize>,
     /// Processes whose wall clocks it set wrong.
     clocks: BTreeSet<u32>,
-    /// Have the processes of each of its nodes stand still most of the time.
-    starving: Vec<AbortOnDropHandle<()>>,
+    /// What keeps it up: proxies that harm connections, and loops that starve processes.
+    tasks: JoinSet<()>,
 }
-
-/// Where nodes are now: clients of services go there.
-pub(super) type Addresses = Arc<RwLock<Vec<Ipv4Addr>>>;
 
 /// Breaks a cluster, and mends it.
 pub(super) struct Driver<'a> {
     pub(super) cluster: &'a mut Cluster,
     journal: &'a mut Journal,
-    pub(super) record: Arc<Record>,
-    pub(super) addresses: Addresses,
+    record: &'a Record,
     client: Client,
     links: Links,
     /// The rules of each node's network that are in force.
     applied: Vec<String>,
-    proxies: BTreeMap<usize, Vec<Proxy>>,
-    under: Vec<Under>,
+    active: Vec<Active>,
     /// Nodes that are down because they shall be.
     down: BTreeSet<usize>,
     /// Managers that lost their stores, with the members that they were until then.
     lost: BTreeMap<usize, u64>,
-    again: Vec<(Instant, usize)>,
+    /// Nodes whose programs ended by themselves, with when they start again.
+    again: BTreeMap<usize, Instant>,
     pub(super) done: Vec<Done>,
     next_sample: Instant,
     next_look: Instant,
@@ -83,28 +79,24 @@ impl<'a> Driver<'a> {
     pub(super) fn new(
         cluster: &'a mut Cluster,
         journal: &'a mut Journal,
-        record: Arc<Record>,
+        record: &'a Record,
         seed: u64,
     ) -> anyhow::Result<Self> {
-        let count = cluster.nodes.len();
-        for at in 0..count {
-            record.event(What::Runs { node: at });
-            // Rules outlive this program where the network does: then they are taken out whatever happens.
-            if let Hands::Compose(compose) = &cluster.hands {
-                journal.before(compose.rules(at))?;
-            }
+        (0..cluster.nodes.len()).for_each(|node| record.event(What::Runs { node }));
+        // Rules outlive this program where the network does: then they are taken out whatever happens.
+        if let Backend::Compose(compose) = &cluster.backend {
+            compose
+                .rules()
+                .try_for_each(|undo| journal.before(undo).map(drop))?;
         }
-        let addresses = cluster.nodes.iter().map(|node| node.address).collect();
         Ok(Self {
             client: Client::new(DRIVER, seed, cluster.client()?, &record.history),
-            addresses: Arc::new(RwLock::new(addresses)),
-            links: Links::default(),
-            applied: vec![String::new(); count],
-            proxies: BTreeMap::new(),
-            under: Vec::new(),
+            links: Links::new(),
+            applied: vec![links::no_rules(); cluster.nodes.len()],
+            active: Vec::new(),
             down: BTreeSet::new(),
             lost: BTreeMap::new(),
-            again: Vec::new(),
+            again: BTreeMap::new(),
             done: Vec::new(),
             next_sample: Instant::now(),
             next_look: Instant::now(),
@@ -121,39 +113,30 @@ impl<'a> Driver<'a> {
         strikes: &[Strike],
         length: Duration,
         stop: &Stop,
-        say: &mut (dyn FnMut(String) + Send),
     ) -> anyhow::Result<()> {
-        let start = self.record.start();
+        let start = self.record.start;
+        let say = |line: String| println!("{:>7.1} s  {line}", start.elapsed().as_secs_f64());
         let mut left = strikes.iter().peekable();
-        loop {
+        while stop.check().is_ok() {
             let now = Instant::now();
-            if stop.is_asked() {
-                say("interrupted: everything is being taken back, which takes some seconds".to_owned());
+            if now >= start + length && left.peek().is_none() && self.active.is_empty() {
                 return Ok(());
             }
-            if now >= start + length && left.peek().is_none() && self.under.is_empty() {
-                return Ok(());
-            }
-            let ended: Vec<Under> = self.under.extract_if(.., |it| it.until <= now).collect();
+            let ended: Vec<Active> = self.active.extract_if(.., |it| it.until <= now).collect();
             for one in ended {
-                say(format!(
-                    "{:>7.1} s  #{} {} is taken back",
-                    start.elapsed().as_secs_f64(),
-                    one.number,
-                    one.fault
-                ));
+                say(format!("#{} {} is taken back", one.number, one.fault));
                 self.end(one).await?;
             }
             if let Some(strike) = left.next_if(|it| start + it.at <= now) {
-                let line = self.begin(strike).await?;
-                say(format!("{:>7.1} s  {line}", start.elapsed().as_secs_f64()));
+                say(self.begin(strike).await?);
             }
             self.look().await?;
             let strike = left.peek().map(|it| start + it.at);
-            let end = self.under.iter().map(|it| it.until).min();
-            let next = strike.into_iter().chain(end).chain([now + LOOK]).min();
-            sleep_until(next.unwrap_or(now + LOOK)).await;
+            let ends = self.active.iter().map(|it| it.until);
+            sleep_until(ends.chain(strike).fold(now + LOOK, Instant::min)).await;
         }
+        println!("interrupted: everything is being taken back, which takes some seconds");
+        Ok(())
     }
 
     /// Looks at the programs: one that ended by itself starts again.
@@ -164,18 +147,20 @@ impl<'a> Driver<'a> {
         }
         self.next_look = now + LOOK;
         self.looks += 1;
-        let mut under = std::mem::take(&mut self.under);
-        let set = under.iter_mut().try_for_each(|one| self.set_clocks(one));
-        self.under = under;
+        let mut active = std::mem::take(&mut self.active);
+        let set = active.iter_mut().try_for_each(|one| self.set_clocks(one));
+        self.active = active;
         set?;
-        for (at, how) in self.cluster.ended()? {
-            self.record.event(What::Ends { node: at, how });
-            if !self.down.contains(&at) {
-                self.again.push((now + START_AGAIN, at));
+        for node in 0..self.cluster.nodes.len() {
+            if let Some(how) = self.cluster.ended(node)? {
+                self.record.event(What::Ends { node, how });
+                if !self.down.contains(&node) {
+                    self.again.insert(node, now + START_AGAIN);
+                }
             }
         }
-        let due: Vec<(Instant, usize)> = self.again.extract_if(.., |(when, _)| *when <= now).collect();
-        for (_, at) in due {
+        let due: Vec<_> = self.again.extract_if(.., |_, when| *when <= now).collect();
+        for (at, _) in due {
             if !self.down.contains(&at) {
                 self.start(at).await?;
             }
@@ -195,257 +180,224 @@ impl<'a> Driver<'a> {
     async fn start(&mut self, at: usize) -> anyhow::Result<()> {
         self.cluster.start(at).await?;
         self.record.event(What::Runs { node: at });
-        self.moved(at);
-        if matches!(self.cluster.hands, Hands::Compose(_)) {
-            self.applied[at].clear(); // its network is a new one
+        self.record.seen().addresses[at] = self.cluster.nodes[at].address;
+        if self.cluster.is_of_containers() {
+            self.applied[at] = links::no_rules(); // its network is a new one
             self.apply()?;
         }
         Ok(())
     }
 
-    fn moved(&self, at: usize) {
-        let address = self.cluster.nodes[at].address;
-        self.addresses.write().unwrap_or_else(PoisonError::into_inner)[at] = address;
-    }
-
     /// Whom a target is now; nobody where there is none such.
     fn resolve(&self, fault: Fault, target: &Target) -> Vec<usize> {
-        if fault.0.whom == Whom::All {
-            return Vec::new();
-        }
-        let leader = self.record.seen().leader.map(|(at, _)| at);
-        let is_meant = |at: usize, node: &Node| match target {
-            Target::Leader => Some(at) == leader,
-            Target::Follower => node.manager && Some(at) != leader,
-            Target::Manager | Target::AllManagers => node.manager,
-            Target::Worker => !node.manager,
-            Target::Node(name) => node.name == *name,
+        let (nodes, leader) = (&self.cluster.nodes, self.record.seen().leader.map(|(at, _)| at));
+        let is_meant = |at: &usize| match target {
+            _ if fault.whom == Whom::All => false,
+            Target::Leader => Some(*at) == leader,
+            Target::Follower => nodes[*at].manager && Some(*at) != leader,
+            Target::Manager | Target::AllManagers => nodes[*at].manager,
+            Target::Worker => !nodes[*at].manager,
+            Target::Node(name) => nodes[*at].name == *name,
         };
         let is_free =
-            |at: &usize| !self.down.contains(at) && !self.under.iter().any(|it| it.nodes.contains(at));
-        let all = self.cluster.nodes.iter().enumerate();
-        let meant = all.filter(|(at, node)| is_meant(*at, node)).map(|(at, _)| at);
-        let free: Vec<usize> = meant.filter(is_free).collect();
+            |at: &usize| !self.down.contains(at) && !self.active.iter().any(|it| it.nodes.contains(at));
+        let free: Vec<usize> = (0..nodes.len()).filter(is_meant).filter(is_free).collect();
         match target {
             Target::AllManagers => free,
             _ => self.client.dice.pick(&free).into_iter().collect(),
         }
     }
 
-    fn names(&self, nodes: &[usize]) -> Vec<String> {
-        nodes
-            .iter()
-            .map(|at| self.cluster.nodes[*at].name.clone())
-            .collect()
-    }
-
+    /// Does a strike, keeps what became of it for the report, and returns that as a line for people.
     async fn begin(&mut self, strike: &Strike) -> anyhow::Result<String> {
         let (number, fault) = (self.done.len() + 1, strike.fault);
-        let nodes = self.resolve(fault, &strike.target);
-        let start_us = self.record.now_us();
-        let mut one = Under {
+        let mut one = Active {
             number,
             fault,
-            nodes: nodes.clone(),
+            nodes: self.resolve(fault, &strike.target),
             until: Instant::now() + strike.lasts,
             undo: Vec::new(),
             clocks: BTreeSet::new(),
-            starving: Vec::new(),
+            tasks: JoinSet::new(),
+        };
+        let start_us = self.record.now_us();
+        let struck = match one.nodes.is_empty() && fault.whom != Whom::All {
+            true => Err(anyhow::anyhow!("there is no {} free for it now", strike.target)),
+            false => self.strike(&mut one).await,
         };
         let mut done = Done {
             number,
             fault,
             target: strike.target.clone(),
             workers: BTreeSet::new(),
-            nodes: self.names(&nodes),
-            beside: Vec::new(),
+            nodes: self.cluster.names(one.nodes.clone()),
+            beside: self.cluster.names(self.beside(&one)),
             start_us,
             struck_us: start_us,
             end_us: start_us,
-            skipped: None,
-            undo: fault.0.undo,
+            skipped: struck.err().map(|error| format!("{error:#}")),
+            undo: fault.does.undone_by(),
             gap_us: None,
         };
-        let struck = match nodes.is_empty() && fault.0.whom != Whom::All {
-            true => Err(anyhow::anyhow!("there is no {} free for it now", strike.target)),
-            false => self.strike(&mut one).await,
-        };
-        // Of a network that falls into parts it is said who was with its target.
-        if let (Whom::Manager, Some(cut), [node]) = (fault.0.whom, self.links.of(number), &*nodes)
-            && !cut.drops.is_empty()
-        {
-            done.beside = self.names(&cut.beside(*node, self.cluster.nodes.len()));
-        }
-        let line = match &struck {
-            Ok(()) => format!("#{number} {fault} {}", done.whom()),
-            Err(error) => format!("#{number} {fault} is left out: {error:#}"),
-        };
-        match struck {
-            Ok(()) => {
-                let reached = self.reached(&one);
-                done.workers = self.names(&reached).into_iter().collect();
-                done.struck_us = self.record.now_us();
-                done.end_us = done.struck_us;
-                if !fault.is_over_at_once() {
-                    done.end_us = u64::MAX;
-                    self.under.push(one);
-                }
-            }
+        let line = if let Some(why) = &done.skipped {
             // What the cluster is too broken for is said, and counted: too many of it, and the run proves nothing.
-            Err(error) => {
-                done.skipped = Some(format!("{error:#}"));
-                self.take_back_half(one).await?;
+            self.take_back(one).await?;
+            format!("#{number} {fault} is left out: {why}")
+        } else {
+            done.workers.extend(self.cluster.names(self.reached(&one)));
+            done.struck_us = self.record.now_us();
+            done.end_us = done.struck_us;
+            if !fault.is_over_at_once() {
+                done.end_us = u64::MAX;
+                self.active.push(one);
             }
-        }
+            format!("#{number} {fault} {}", done.whom())
+        };
         self.done.push(done);
         Ok(line)
     }
 
-    /// Takes back what was done of a fault before it failed.
-    async fn take_back_half(&mut self, one: Under) -> anyhow::Result<()> {
-        for starving in one.starving {
-            starving.abort();
-            let _cancelled = starving.await; // it stops nobody after this
-        }
-        if one.fault.is_of_network() {
-            self.links.remove(one.number);
-            self.proxies.remove(&one.number);
-            self.apply()?;
-        }
-        for undo in one.undo {
-            self.journal.undo(undo)?;
-        }
-        for at in one.nodes {
-            if self.down.remove(&at) {
-                self.start(at).await?;
+    /// Who is with its target, if it has the network fall into parts.
+    fn beside(&self, one: &Active) -> Vec<usize> {
+        match (one.fault.whom, self.links.get(&one.number), &*one.nodes) {
+            (Whom::Manager, Some(cut), [node]) if !cut.drops.is_empty() => {
+                cut.beside(*node, self.cluster.nodes.len())
             }
+            _ => Vec::new(),
         }
-        Ok(())
     }
 
     /// The workers whose tasks may end for its sake. A cut at one manager is one that workers get over by themselves.
-    fn reached(&self, one: &Under) -> Vec<usize> {
+    fn reached(&self, one: &Active) -> Vec<usize> {
         let works = |at: &usize| !self.cluster.nodes[*at].manager;
-        let mut reached: BTreeSet<usize> = one.nodes.iter().copied().collect();
-        let at_one = one.fault.0.whom == Whom::Node && !one.nodes.iter().any(works);
-        if let Some(cut) = self.links.of(one.number).filter(|_| !at_one) {
+        let mut reached = one.nodes.clone();
+        let at_one = one.fault.whom == Whom::Node && !one.nodes.iter().any(works);
+        if let Some(cut) = self.links.get(&one.number).filter(|_| !at_one) {
             reached.extend(cut.drops.iter().flat_map(|(from, to)| [*from, *to]));
             reached.extend(&cut.loses);
         }
         reached.into_iter().filter(works).collect()
     }
 
-    /// Does it.
-    async fn strike(&mut self, one: &mut Under) -> anyhow::Result<()> {
-        match one.fault.0.does {
-            Does::Cuts(cut) => {
-                let cut = cut(&self.there(one));
-                return self.cut(one.number, cut);
-            }
-            Does::Harms(harm) => {
-                let cut = self.detours(one, harm).await?;
-                return self.cut(one.number, cut);
-            }
+    /// Does what a fault does: to the network, to the cluster, or to each of its nodes.
+    async fn strike(&mut self, one: &mut Active) -> anyhow::Result<()> {
+        let there = There {
+            target: one.nodes.first().copied().unwrap_or_default(),
+            managers: self.cluster.managers(),
+            nodes: self.cluster.nodes.len(),
+        };
+        let cut = match one.fault.does {
+            Does::Cuts(cut) => cut(&there),
+            Does::Harms(harm) => self.detours(one, there, harm).await?,
             Does::RotatesRoot => {
-                let request = RotateRootRequest {
-                    request_id: new_id()?,
-                    ..RotateRootRequest::default()
-                };
-                self.ask(async |control| control.rotate_root(request.clone()).await.map(drop))
-                    .await?;
+                let request = rotation()?;
+                return self
+                    .ask(async |control| control.rotate_root(request.clone()).await)
+                    .await;
             }
-            _ => {}
-        }
-        for at in one.nodes.clone() {
-            match one.fault.0.does {
-                Does::Kills => one.undo.extend(self.kill(at).await?),
-                Does::LosesStore => {
-                    let member = self.may_lose_a_store(&one.nodes).await?;
-                    one.undo.extend(self.lose_store(at).await?);
-                    self.lost.insert(at, member);
+            _ => {
+                for at in one.nodes.clone() {
+                    self.strike_node(one, at).await?;
                 }
-                Does::Stops => {
-                    self.down.insert(at);
-                    one.undo.extend(self.cluster.stop(at, self.journal).await?);
-                    self.ends(at, "stopped");
-                }
-                Does::KillsAgent => self.cluster.kill_agent(at)?,
-                Does::Pauses => {
-                    for pid in self.hold(one, at, |_| Ok(Was::Running))? {
-                        send(pid, Signal::SIGSTOP);
-                    }
-                }
-                Does::Starves => {
-                    let pids = self.hold(one, at, |_| Ok(Was::Running))?;
-                    one.starving
-                        .push(AbortOnDropHandle::new(tokio::spawn(starve(pids))));
-                }
-                Does::TakesDescriptors => {
-                    let limit = |pid| descriptors::limit_of(pid).map(Was::Opening);
-                    for pid in self.hold(one, at, limit)? {
-                        descriptors::exhaust(pid)?;
-                    }
-                }
-                Does::SetsClock(_) => {
-                    clock::possible()?;
-                    anyhow::ensure!(!self.cluster.processes(at).is_empty(), NOT_HERE);
-                }
-                Does::Unplugs => one.undo.extend(self.cluster.unplug(at, self.journal).await?),
-                Does::FillsDisk => self.cluster.fill(at, true)?,
-                Does::Drains => self.drain(one, at).await?,
-                Does::Cuts(_) | Does::Harms(_) | Does::RotatesRoot => {} // done above
+                return self.set_clocks(one);
             }
-        }
-        self.set_clocks(one)
+        };
+        self.links.insert(one.number, cut);
+        self.apply()
     }
 
-    /// The processes of a node, once it is in the journal how they are now.
-    fn hold(
-        &mut self,
-        one: &mut Under,
-        at: usize,
-        was: impl Fn(u32) -> anyhow::Result<Was>,
-    ) -> anyhow::Result<Vec<u32>> {
-        let pids = self.cluster.processes(at);
-        anyhow::ensure!(!pids.is_empty(), NOT_HERE);
-        for pid in &pids {
-            self.note(one, *pid, was(*pid)?)?;
+    async fn strike_node(&mut self, one: &mut Active, at: usize) -> anyhow::Result<()> {
+        match one.fault.does {
+            Does::Kills | Does::Stops => self.take_down(one, at).await?,
+            Does::LosesStore => {
+                let member = self.may_lose_a_store(&one.nodes).await?;
+                let stores = self.cluster.stores(at)?;
+                self.take_down(one, at).await?;
+                for store in &stores {
+                    std::fs::remove_dir_all(store)
+                        .with_context(|| format!("could not remove {}", store.display()))?;
+                }
+                self.lost.insert(at, member);
+            }
+            Does::KillsAgent => {
+                let agent = system::find("bulkhead-worker", self.cluster.processes(at));
+                send(agent.context("the worker has no agent now")?, Signal::SIGKILL);
+            }
+            Does::Pauses => {
+                for pid in self.journal_processes(one, at, |_| Ok(Was::Running))? {
+                    send(pid, Signal::SIGSTOP);
+                }
+            }
+            Does::Starves => {
+                let pids = self.journal_processes(one, at, |_| Ok(Was::Running))?;
+                one.tasks.spawn(starve(pids));
+            }
+            Does::TakesDescriptors => {
+                let limit = |pid| descriptors::limit_of(pid).map(Was::Opening);
+                for pid in self.journal_processes(one, at, limit)? {
+                    descriptors::exhaust(pid)?;
+                }
+            }
+            Does::SetsClock(_) => {
+                clock::possible()?;
+                anyhow::ensure!(!self.cluster.processes(at).is_empty(), NOT_HERE);
+            }
+            Does::Unplugs => {
+                self.journal_node(one, at)?;
+                self.cluster.unplug(at).await?;
+            }
+            Does::FillsDisk => self.cluster.fill(at, true)?,
+            Does::Drains => {
+                self.journal_node(one, at)?;
+                self.set(at, Availability::Drain).await?;
+            }
+            Does::Cuts(_) | Does::Harms(_) | Does::RotatesRoot => {} // not done to single nodes
         }
-        Ok(pids)
+        Ok(())
     }
 
-    fn note(&mut self, one: &mut Under, pid: u32, was: Was) -> anyhow::Result<()> {
-        if let Some(started) = system::started(pid) {
-            let undo = Undo::Process { pid, started, was };
+    /// Stops or kills a node, which stays down until the fault is taken back.
+    async fn take_down(&mut self, one: &mut Active, node: usize) -> anyhow::Result<()> {
+        self.journal_node(one, node)?;
+        self.down.insert(node);
+        let how = match one.fault.does {
+            Does::Stops => self.cluster.stop(node).await.map(|()| "stopped")?,
+            _ => self.cluster.kill(node).await.map(|()| "killed")?,
+        };
+        let how = how.to_owned();
+        self.record.event(What::Ends { node, how });
+        Ok(())
+    }
+
+    /// Writes into the journal how the fault is taken back at a node, if that has to outlive this program.
+    fn journal_node(&mut self, one: &mut Active, at: usize) -> anyhow::Result<()> {
+        if let Some(undo) = self.cluster.undo(one.fault.does, at)? {
             one.undo.push(self.journal.before(undo)?);
         }
         Ok(())
     }
 
-    fn ends(&self, node: usize, how: &str) {
-        let how = how.to_owned();
-        self.record.event(What::Ends { node, how });
-    }
-
-    async fn kill(&mut self, at: usize) -> anyhow::Result<Option<usize>> {
-        self.down.insert(at);
-        let undo = self.cluster.kill(at, self.journal).await?;
-        self.ends(at, "killed");
-        Ok(undo)
-    }
-
-    async fn lose_store(&mut self, at: usize) -> anyhow::Result<Option<usize>> {
-        let stores = self.cluster.stores(at).await?;
-        let undo = self.kill(at).await?;
-        for store in &stores {
-            if let Err(error) = std::fs::remove_dir_all(store) {
-                self.down.remove(&at);
-                undo.map_or(Ok(()), |undo| self.journal.undo(undo))?;
-                self.start(at).await?;
-                return Err(error).with_context(|| format!("could not remove {}", store.display()));
-            }
+    /// Writes into the journal how each process of a node is now, and returns them.
+    fn journal_processes(
+        &mut self,
+        one: &mut Active,
+        at: usize,
+        was: fn(u32) -> anyhow::Result<Was>,
+    ) -> anyhow::Result<Vec<u32>> {
+        let pids = self.cluster.processes(at);
+        anyhow::ensure!(!pids.is_empty(), NOT_HERE);
+        for pid in &pids {
+            self.journal_process(one, *pid, was(*pid)?)?;
         }
-        Ok(undo)
+        Ok(pids)
+    }
+
+    fn journal_process(&mut self, one: &mut Active, pid: u32, was: Was) -> anyhow::Result<()> {
+        if let Some(started) = system::started(pid) {
+            let undo = Undo::Process { pid, started, was };
+            one.undo.push(self.journal.before(undo)?);
+        }
+        Ok(())
     }
 
     /// The member whose store may be lost now. One at a time, and only while every manager votes, and each that lost its store
@@ -459,15 +411,13 @@ impl<'a> Driver<'a> {
             managers > 2,
             "no cluster of fewer than three managers comes back from it"
         );
-        let names = self.names(&Vec::from_iter(0..managers));
+        let names = self.cluster.names(0..self.cluster.nodes.len());
         for at in 0..managers {
             let mut control = self.client.managers.control(at)?;
-            let Ok(Ok(status)) = timeout(CALL, bulkhead_lab::status(&mut control)).await else {
-                continue;
+            let status = match timeout(CALL, bulkhead_lab::status(&mut control)).await {
+                Ok(Ok(status)) if !status.stale => status,
+                _ => continue,
             };
-            if status.stale {
-                continue;
-            }
             let voters = status.members.iter().filter(|member| member.voter);
             let voters: BTreeMap<&str, u64> = voters.map(|it| (it.name.as_str(), it.member_id)).collect();
             let votes = voters.len();
@@ -482,56 +432,35 @@ impl<'a> Driver<'a> {
         anyhow::bail!("no manager says who votes now")
     }
 
-    async fn drain(&mut self, one: &mut Under, at: usize) -> anyhow::Result<()> {
-        let name = self.cluster.nodes[at].name.clone();
-        if !self.cluster.is_own() {
-            let own = self.cluster.words.iter().map(String::as_str);
-            let active = ["node", "update", "--availability", "active", &name];
-            let words: Vec<&str> = own.chain(active).collect();
-            let undo = Undo::run(format!("that {name} takes no tasks"), &words, None);
-            one.undo.push(self.journal.before(undo)?);
-        }
-        self.set(&name, Availability::Drain).await
-    }
-
-    async fn set(&mut self, name: &str, availability: Availability) -> anyhow::Result<()> {
-        let request = UpdateNodeRequest {
-            request_id: new_id()?,
-            selector: name.to_owned(),
-            availability: availability.into(),
-            ..UpdateNodeRequest::default()
-        };
-        self.ask(async |control| control.update_node(request.clone()).await.map(drop))
+    async fn set(&mut self, at: usize, availability: Availability) -> anyhow::Result<()> {
+        let request = node_update(&self.cluster.nodes[at].name, availability)?;
+        self.ask(async |control| control.update_node(request.clone()).await)
             .await
     }
 
     /// Has some manager do it. Each is asked once: other faults wait meanwhile.
-    async fn ask(
-        &mut self,
-        send: impl AsyncFn(&mut Control) -> Result<(), tonic::Status>,
-    ) -> anyhow::Result<()> {
-        let mut last = None;
+    async fn ask<T>(&mut self, send: impl AsyncFn(&mut Control) -> tonic::Result<T>) -> anyhow::Result<()> {
+        let mut last = String::new();
         for at in 0..self.client.managers.count() {
-            let mut control = self.client.managers.control(at)?;
-            match timeout(CALL, send(&mut control)).await {
-                Ok(Ok(())) => return Ok(()),
-                Ok(Err(status)) => last = Some(status.message().to_owned()),
-                Err(_) => last = Some("no answer".to_owned()),
-            }
+            last = match timeout(CALL, send(&mut self.client.managers.control(at)?)).await {
+                Ok(Ok(_)) => return Ok(()),
+                Ok(Err(status)) => status.message().to_owned(),
+                Err(_) => "no answer".to_owned(),
+            };
         }
-        anyhow::bail!("no manager did it: {}", last.unwrap_or_default())
+        anyhow::bail!("no manager did it: {last}")
     }
 
     /// Sets the clocks of its nodes' processes wrong, of those that began meanwhile, too.
-    fn set_clocks(&mut self, one: &mut Under) -> anyhow::Result<()> {
-        let Does::SetsClock(offset) = one.fault.0.does else {
+    fn set_clocks(&mut self, one: &mut Active) -> anyhow::Result<()> {
+        let Does::SetsClock(offset) = one.fault.does else {
             return Ok(());
         };
         for at in one.nodes.clone() {
             let offset = offset(self.cluster.nodes[at].manager, self.looks);
             for pid in self.cluster.processes(at) {
                 if one.clocks.insert(pid) {
-                    self.note(one, pid, Was::OnTime)?;
+                    self.journal_process(one, pid, Was::OnTime)?;
                 }
                 set_clock(pid, offset)?;
             }
@@ -539,114 +468,87 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    fn there(&self, one: &Under) -> There {
-        There {
-            target: one.nodes.first().copied().unwrap_or_default(),
-            managers: self.cluster.managers(),
-            nodes: self.cluster.nodes.len(),
-        }
-    }
-
-    /// Ways of all others to one manager, which harm what goes over them.
-    async fn detours(&mut self, one: &Under, harm: Harm) -> anyhow::Result<Cut> {
-        let There {
-            target,
-            managers,
-            nodes,
-        } = self.there(one);
+    /// Opens a proxy for each other node's connections to one manager, which harms what goes through it.
+    async fn detours(&self, one: &mut Active, there: There, harm: Harm) -> anyhow::Result<Cut> {
         let own = self.cluster.own_address();
         let own = own.context("the nodes' network has no address of this program")?;
-        anyhow::ensure!(target < managers, "connections go to managers");
-        let to = SocketAddrV4::new(self.cluster.nodes[target].address, PORT);
-        let mut cut = Cut::default();
-        for from in (0..nodes).filter(|from| *from != target) {
-            let proxy = Proxy::open(own, to, harm, self.client.dice.below(usize::MAX) as u64).await?;
-            cut.detours.push(Detour {
-                from,
-                to: target,
-                through: proxy.address,
-            });
-            self.proxies.entry(one.number).or_default().push(proxy);
+        let (to, mut cut) = (there.target, Cut::default());
+        anyhow::ensure!(to < there.managers, "connections go to managers");
+        let address = (self.cluster.nodes[to].address, PORT).into();
+        for from in (0..there.nodes).filter(|from| *from != to) {
+            let listener = TcpListener::bind((own, 0)).await?;
+            let (through, seed) = (listener.local_addr()?, self.client.dice.below(usize::MAX) as u64);
+            one.tasks.spawn(proxy::serve(listener, address, harm, seed));
+            cut.detours.push(Detour { from, to, through });
         }
         Ok(cut)
-    }
-
-    fn cut(&mut self, number: usize, cut: Cut) -> anyhow::Result<()> {
-        self.links.add(number, cut);
-        self.apply()
     }
 
     /// Brings the rules of each node's network to what is in force.
     fn apply(&mut self) -> anyhow::Result<()> {
         let addresses: Vec<Ipv4Addr> = self.cluster.nodes.iter().map(|node| node.address).collect();
-        for at in 0..addresses.len() {
-            let script = self.links.script(at, &addresses, PORT);
-            if script == self.applied[at] || (self.applied[at].is_empty() && !script.contains("chain")) {
-                continue;
+        for (at, applied) in self.applied.iter_mut().enumerate() {
+            let script = links::script(&self.links, at, &addresses);
+            // A container that is down has no network now, and gets the rules with its next one.
+            let has_no_network = self.down.contains(&at) && self.cluster.is_of_containers();
+            if script != *applied && !has_no_network {
+                self.cluster.in_network(at, links::NFT, &script)?;
+                *applied = script;
             }
-            if self.down.contains(&at) && matches!(self.cluster.hands, Hands::Compose(_)) {
-                continue; // it has no network now, and gets the rules with its next one
-            }
-            self.cluster.tool(at, "nft -f -", &script)?;
-            self.applied[at] = script;
         }
         Ok(())
     }
 
-    /// Takes a fault back.
-    async fn end(&mut self, mut one: Under) -> anyhow::Result<()> {
-        for starving in std::mem::take(&mut one.starving) {
-            starving.abort();
-            let _cancelled = starving.await; // it stops nobody after this
-        }
-        if one.fault.is_of_network() {
-            self.links.remove(one.number);
-            self.proxies.remove(&one.number);
-            self.apply()?;
-        }
-        for at in &one.nodes {
-            match one.fault.0.does {
-                Does::FillsDisk => self.cluster.fill(*at, false)?,
+    /// Ends a fault that was done whole.
+    async fn end(&mut self, mut one: Active) -> anyhow::Result<()> {
+        let (number, does, nodes) = (one.number, one.fault.does, one.nodes.clone());
+        for &at in &nodes {
+            match does {
+                Does::FillsDisk => self.cluster.fill(at, false)?,
                 // A copy that a process made of itself has its clock, too.
                 Does::SetsClock(_) => {
-                    for pid in self.cluster.processes(*at) {
+                    for pid in self.cluster.processes(at) {
                         set_clock(pid, 0)?;
                     }
                 }
                 Does::Drains => {
-                    let name = self.cluster.nodes[*at].name.clone();
-                    if self.set(&name, Availability::Active).await.is_err() {
+                    if self.set(at, Availability::Active).await.is_err() {
                         // A cluster that is being broken may not answer now.
                         one.until = Instant::now() + AGAIN;
-                        self.under.push(one);
+                        self.active.push(one);
                         return Ok(());
                     }
-                    for undo in one.undo.drain(..) {
-                        self.journal.undone(undo)?;
-                    }
+                    one.undo
+                        .drain(..)
+                        .try_for_each(|undo| self.journal.undone(undo))?;
                 }
                 _ => {}
             }
+        }
+        self.take_back(one).await?;
+        for at in nodes.into_iter().filter(|_| matches!(does, Does::Unplugs)) {
+            self.cluster.plug(at).await?;
+            self.record.seen().addresses[at] = self.cluster.nodes[at].address;
+        }
+        self.done[number - 1].end_us = self.record.now_us();
+        Ok(())
+    }
+
+    /// Takes back what a fault holds, whether it was done whole or failed half-way: its tasks, its cut, its entries in the
+    /// journal, and the nodes that it took down.
+    async fn take_back(&mut self, mut one: Active) -> anyhow::Result<()> {
+        one.tasks.shutdown().await; // no process is stopped after this
+        if one.fault.is_of_network() {
+            self.links.remove(&one.number);
+            self.apply()?;
         }
         for undo in one.undo {
             self.journal.undo(undo)?;
         }
         for at in one.nodes {
-            match one.fault.0.does {
-                Does::Kills | Does::Stops | Does::LosesStore => {
-                    self.down.remove(&at);
-                    self.start(at).await?;
-                }
-                Does::Unplugs => {
-                    self.cluster.plug(at).await?;
-                    self.moved(at);
-                }
-                _ => {}
+            if self.down.remove(&at) {
+                self.start(at).await?;
             }
-        }
-        let now = self.record.now_us();
-        if let Some(done) = self.done.get_mut(one.number - 1) {
-            done.end_us = now;
         }
         Ok(())
     }
@@ -655,10 +557,10 @@ impl<'a> Driver<'a> {
     pub(super) async fn heal(&mut self) -> anyhow::Result<()> {
         let end = Instant::now() + HEALS;
         loop {
-            for one in std::mem::take(&mut self.under) {
+            for one in std::mem::take(&mut self.active) {
                 self.end(one).await?;
             }
-            if self.under.is_empty() {
+            if self.active.is_empty() {
                 return Ok(());
             }
             anyhow::ensure!(

@@ -1,5 +1,5 @@
-//! What can be done to a running cluster, and to whom. [`KINDS`] has an entry for each kind of fault: its name, whom it is for, what is
-//! done, and what takes that back. How the latter two are done is for the driver to know.
+//! What can be done to a running cluster, and to whom. [`FAULTS`] has an entry for each fault: its name, whom it is for, and what is
+//! done. The driver knows how that is done and taken back.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -53,24 +53,37 @@ pub(super) enum Does {
     Drains,
 }
 
-/// All that there is to say of a kind of fault.
-#[derive(Debug)]
-pub(crate) struct Kind {
-    /// As scenarios and reports have it.
-    name: &'static str,
-    pub(super) whom: Whom,
-    pub(super) does: Does,
+impl Does {
     /// What takes it back, for reports.
-    pub(super) undo: &'static str,
+    pub(super) fn undone_by(self) -> &'static str {
+        match self {
+            Self::Kills | Self::Stops | Self::LosesStore => "a start",
+            Self::KillsAgent => "its launcher",
+            Self::Pauses | Self::Starves => "a signal to go on",
+            Self::Unplugs => "its network plugged in",
+            Self::Cuts(_) | Self::Harms(_) => "rules taken out",
+            Self::FillsDisk => "room on the disk",
+            Self::SetsClock(_) => "the machine's clock",
+            Self::TakesDescriptors => "its limit of open files",
+            Self::RotatesRoot => "nothing: the cluster carries on",
+            Self::Drains => "the worker active again",
+        }
+    }
 }
 
-const fn kind(name: &'static str, whom: Whom, does: Does, undo: &'static str) -> Kind {
-    Kind {
-        name,
-        whom,
-        does,
-        undo,
-    }
+/// A kind of fault. Scenarios and reports call it by its name.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(transparent)]
+pub(crate) struct Fault {
+    name: &'static str,
+    #[serde(skip)]
+    pub(super) whom: Whom,
+    #[serde(skip)]
+    pub(super) does: Does,
+}
+
+const fn fault(name: &'static str, whom: Whom, does: Does) -> Fault {
+    Fault { name, whom, does }
 }
 
 const HOUR: i32 = 3_600;
@@ -80,113 +93,72 @@ const DELAY: Duration = Duration::from_millis(120);
 /// One of so many pieces that a bad connection changes.
 const CORRUPT: usize = 50;
 
-const RULES: &str = "rules taken out";
-const SIGNAL: &str = "a signal to go on";
-const CLOCK: &str = "the machine's clock";
-
-static KINDS: &[Kind] = &[
-    kind("kill", Whom::Node, Does::Kills, "a start"),
-    kind("stop", Whom::Node, Does::Stops, "a start"),
-    kind("lose-store", Whom::Manager, Does::LosesStore, "a start"),
-    kind("kill-agent", Whom::Worker, Does::KillsAgent, "its launcher"),
-    kind("pause", Whom::Node, Does::Pauses, SIGNAL),
-    kind(
-        "disconnect",
-        Whom::Worker,
-        Does::Unplugs,
-        "its network plugged in",
-    ),
-    kind("isolate", Whom::Node, Does::Cuts(links::isolate), RULES),
-    kind("deaf", Whom::Node, Does::Cuts(links::deafen), RULES),
-    kind("mute", Whom::Node, Does::Cuts(links::mute), RULES),
-    kind("split", Whom::Manager, Does::Cuts(links::split), RULES),
-    kind("bridge", Whom::Manager, Does::Cuts(links::bridge), RULES),
-    kind("ring", Whom::All, Does::Cuts(links::ring), RULES),
-    kind("loss", Whom::All, Does::Cuts(links::lose), RULES),
-    kind("reset", Whom::Node, Does::Cuts(links::reset), RULES),
-    kind("delay", Whom::Manager, Does::Harms(Harm::Delay(DELAY)), RULES),
-    kind(
-        "corrupt",
-        Whom::Manager,
-        Does::Harms(Harm::Corrupt(CORRUPT)),
-        RULES,
-    ),
-    kind("disk-full", Whom::Manager, Does::FillsDisk, "room on the disk"),
-    kind(
+static FAULTS: &[Fault] = &[
+    fault("kill", Whom::Node, Does::Kills),
+    fault("stop", Whom::Node, Does::Stops),
+    fault("lose-store", Whom::Manager, Does::LosesStore),
+    fault("kill-agent", Whom::Worker, Does::KillsAgent),
+    fault("pause", Whom::Node, Does::Pauses),
+    fault("disconnect", Whom::Worker, Does::Unplugs),
+    fault("isolate", Whom::Node, Does::Cuts(links::isolate)),
+    fault("deaf", Whom::Node, Does::Cuts(links::deafen)),
+    fault("mute", Whom::Node, Does::Cuts(links::mute)),
+    fault("split", Whom::Manager, Does::Cuts(links::split)),
+    fault("bridge", Whom::Manager, Does::Cuts(links::bridge)),
+    fault("ring", Whom::All, Does::Cuts(links::ring)),
+    fault("loss", Whom::All, Does::Cuts(links::lose)),
+    fault("reset", Whom::Node, Does::Cuts(links::reset)),
+    fault("delay", Whom::Manager, Does::Harms(Harm::Delay(DELAY))),
+    fault("corrupt", Whom::Manager, Does::Harms(Harm::Corrupt(CORRUPT))),
+    fault("disk-full", Whom::Manager, Does::FillsDisk),
+    fault(
         "clock-ahead",
         Whom::Node,
         Does::SetsClock(|manager, _| if manager { HOUR } else { 100 * DAY }),
-        CLOCK,
     ),
-    kind(
-        "clock-behind",
-        Whom::Node,
-        Does::SetsClock(|_, _| -10 * DAY),
-        CLOCK,
-    ),
-    kind(
+    fault("clock-behind", Whom::Node, Does::SetsClock(|_, _| -10 * DAY)),
+    fault(
         "clock-jumps",
         Whom::Node,
         Does::SetsClock(|_, turn| if turn.is_multiple_of(2) { HOUR } else { -HOUR }),
-        CLOCK,
     ),
-    kind(
-        "no-descriptors",
-        Whom::Manager,
-        Does::TakesDescriptors,
-        "its limit of open files",
-    ),
-    kind("starve", Whom::Node, Does::Starves, SIGNAL),
-    kind(
-        "rotate-root",
-        Whom::All,
-        Does::RotatesRoot,
-        "nothing: the cluster carries on",
-    ),
-    kind("drain", Whom::Worker, Does::Drains, "the worker active again"),
+    fault("no-descriptors", Whom::Manager, Does::TakesDescriptors),
+    fault("starve", Whom::Node, Does::Starves),
+    fault("rotate-root", Whom::All, Does::RotatesRoot),
+    fault("drain", Whom::Worker, Does::Drains),
 ];
-
-/// A fault, by its entry.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Fault(pub(super) &'static Kind);
 
 impl Fault {
     /// The one of this name.
     pub(super) fn named(name: &str) -> Option<Self> {
-        KINDS.iter().find(|it| it.name == name).map(Self)
+        FAULTS.iter().find(|it| it.name == name).copied()
     }
 
     /// Whether it is over as soon as it was done.
     pub(super) fn is_over_at_once(self) -> bool {
-        matches!(self.0.does, Does::KillsAgent | Does::RotatesRoot)
+        matches!(self.does, Does::KillsAgent | Does::RotatesRoot)
     }
 
     /// Whether it is a matter of the network between nodes.
     pub(super) fn is_of_network(self) -> bool {
-        matches!(self.0.does, Does::Cuts(_) | Does::Harms(_))
+        matches!(self.does, Does::Cuts(_) | Does::Harms(_))
     }
 
     /// Whether managers need disks that can be filled for it.
     pub(crate) fn fills_disk(self) -> bool {
-        matches!(self.0.does, Does::FillsDisk)
+        matches!(self.does, Does::FillsDisk)
     }
 }
 
 impl PartialEq for Fault {
     fn eq(&self, other: &Self) -> bool {
-        self.0.name == other.0.name
+        self.name == other.name
     }
 }
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0.name)
-    }
-}
-
-impl Serialize for Fault {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.0.name)
+        f.write_str(self.name)
     }
 }
 
@@ -194,11 +166,8 @@ impl<'de> Deserialize<'de> for Fault {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let name = String::deserialize(deserializer)?;
         Self::named(&name).ok_or_else(|| {
-            let known: Vec<&str> = KINDS.iter().map(|it| it.name).collect();
-            de::Error::custom(format!(
-                "there is no fault '{name}': it is one of {}",
-                known.join(", ")
-            ))
+            let known = Vec::from_iter(FAULTS.iter().map(|it| it.name)).join(", ");
+            de::Error::custom(format!("there is no fault '{name}': it is one of {known}"))
         })
     }
 }
@@ -249,14 +218,7 @@ pub(crate) fn must_be_there(strikes: &[Strike], nodes: &[String]) -> anyhow::Res
 
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Leader => "leader",
-            Self::Follower => "follower",
-            Self::Manager => "manager",
-            Self::Worker => "worker",
-            Self::AllManagers => "all-managers",
-            Self::Node(name) => name,
-        })
+        self.serialize(f) // as scenarios write it
     }
 }
 
@@ -304,9 +266,11 @@ mod tests {
 
     #[test]
     fn each_fault_has_a_name_of_its_own_by_which_scenarios_call_it() {
-        for kind in KINDS {
-            let fault: Fault = serde_json::from_str(&format!("\"{}\"", kind.name)).expect("a name");
-            assert!(std::ptr::eq(fault.0, kind), "{} is there twice", kind.name);
+        let mut names = BTreeSet::new();
+        for Fault { name, .. } in FAULTS {
+            let fault: Fault = serde_json::from_str(&format!("\"{name}\"")).expect("a name");
+            assert_eq!(serde_json::to_value(fault).expect("text"), *name);
+            assert!(names.insert(name), "{name} is there twice");
         }
         let unknown = serde_json::from_str::<Fault>("\"explode\"").expect_err("none");
         assert!(unknown.to_string().contains("rotate-root"), "{unknown}");

@@ -1,20 +1,20 @@
 //! What has to be taken back, written down before it is done: a driver that dies leaves nothing broken for ever.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
 use bulkhead_lab::namespace::Namespace;
-use bulkhead_lab::{clock, descriptors, remove_claims, remove_groups, send, system};
+use bulkhead_lab::{clock, descriptors, remove_claims, remove_groups, send, system, tool};
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
 
-use super::links::TABLE;
+use super::{compose, links};
 
 /// Where journals are, unless another folder is named: gone with a restart of the machine, as are the faults.
 pub(crate) const FOLDER: &str = "/run/bulkhead-chaos";
@@ -81,18 +81,14 @@ impl Undo {
     pub(super) fn perform(&self) -> anyhow::Result<()> {
         match self {
             Self::Remove { folder } => remove(folder),
-            Self::Run { words, unless, .. } => match run(words) {
+            Self::Run { words, unless, .. } => match tool::run(tool::command(words), "") {
                 Err(error) if unless.as_ref().is_some_and(|it| error.to_string().contains(it)) => Ok(()),
-                done => done,
+                done => done.map(drop),
             },
-            Self::Rules { container } => {
-                let pid = super::compose::pid(container)?;
-                if pid == 0 {
-                    return Ok(()); // its network went with it
-                }
-                let script = format!("table inet {TABLE} {{}}\ndelete table inet {TABLE}\n");
-                Namespace::of(pid)?.tool("nft -f -", &script)
-            }
+            Self::Rules { container } => match compose::pid_of(container)? {
+                0 => Ok(()), // its network went with it
+                pid => Namespace::of(pid)?.tool(links::NFT, &links::no_rules()),
+            },
             Self::Process { pid, started, was } => {
                 let is_there = || system::started(*pid) == Some(*started);
                 if !is_there() {
@@ -119,27 +115,9 @@ fn remove(folder: &Path) -> anyhow::Result<()> {
         return Ok(());
     }
     let name = folder.file_name().unwrap_or_default().to_string_lossy();
-    anyhow::ensure!(
-        name.starts_with(PREFIX),
-        "{} was not made by this program",
-        folder.display()
-    );
-    let of_it = |pid: &u32| {
-        let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        line.split(|byte| *byte == 0)
-            .any(|word| std::str::from_utf8(word).is_ok_and(|word| Path::new(word).starts_with(folder)))
-    };
-    let mut pids: Vec<u32> = system::processes()
-        .into_iter()
-        .filter(of_it)
-        .flat_map(system::tree)
-        .collect();
-    pids.extend(
-        bulkhead_lab::supervisors(folder)
-            .into_iter()
-            .flat_map(system::tree),
-    );
-    for pid in pids {
+    let path = folder.display();
+    anyhow::ensure!(name.starts_with(PREFIX), "{path} was not made by this program");
+    for pid in system::trees(system::naming(folder).chain(system::supervisors(folder))) {
         send(pid, Signal::SIGKILL);
     }
     // Clusters lie below it, and their nodes' folders below them.
@@ -149,16 +127,7 @@ fn remove(folder: &Path) -> anyhow::Result<()> {
         }
     }
     remove_claims(folder);
-    fs::remove_dir_all(folder).with_context(|| format!("could not remove {}", folder.display()))
-}
-
-fn run(words: &[String]) -> anyhow::Result<()> {
-    let (program, rest) = words.split_first().context("a command without words")?;
-    let output = Command::new(program).args(rest).stdin(Stdio::null()).output();
-    let output = output.with_context(|| format!("{program} could not be run"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "{program} failed: {}", said.trim());
-    Ok(())
+    fs::remove_dir_all(folder).with_context(|| format!("could not remove {path}"))
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -183,11 +152,8 @@ pub(super) struct Journal {
 impl Journal {
     /// A new one in this folder.
     pub(super) fn begin(folder: &Path) -> anyhow::Result<Self> {
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(folder)
-            .with_context(|| format!("no journal can be kept in {}", folder.display()))?;
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
+        made.with_context(|| format!("no journal can be kept in {}", folder.display()))?;
         must_be_own(folder)?;
         let pid = std::process::id();
         let started = system::started(pid).context("this program is not in /proc")?;
@@ -209,12 +175,12 @@ impl Journal {
     }
 
     fn write(&mut self, line: &Line) -> anyhow::Result<()> {
-        let mut text = serde_json::to_vec(line)?;
-        text.push(b'\n');
-        self.file
-            .write_all(&text)
-            .and_then(|()| self.file.sync_data())
-            .with_context(|| format!("could not write {}", self.path.display()))
+        let text = serde_json::to_string(line)? + "\n";
+        let written = self
+            .file
+            .write_all(text.as_bytes())
+            .and_then(|()| self.file.sync_data());
+        written.with_context(|| format!("could not write {}", self.path.display()))
     }
 
     /// Says what is about to be done, by how it is taken back; its number.
@@ -274,13 +240,12 @@ fn must_be_own(folder: &Path) -> anyhow::Result<()> {
 /// # Errors
 /// Where the folder or a journal cannot be read, or something cannot be taken back: then its journal stays.
 pub(crate) fn clean_up(folder: &Path, out: &mut impl io::Write) -> anyhow::Result<()> {
+    let shown = folder.display();
     let entries = match fs::read_dir(folder) {
-        Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            writeln!(out, "nothing to clean up: {} is not there", folder.display())?;
-            return Ok(());
+            return Ok(writeln!(out, "nothing to clean up: {shown} is not there")?);
         }
-        Err(error) => return Err(error).with_context(|| format!("could not read {}", folder.display())),
+        entries => entries.with_context(|| format!("could not read {shown}"))?,
     };
     must_be_own(folder)?;
     let (mut failed, mut cleaned) = (0, 0);
@@ -288,16 +253,14 @@ pub(crate) fn clean_up(folder: &Path, out: &mut impl io::Write) -> anyhow::Resul
         if path.extension().is_none_or(|it| it != "jsonl") {
             continue;
         }
-        let text = fs::read_to_string(&path).with_context(|| format!("could not read {}", path.display()))?;
+        let shown = path.display();
+        let text = fs::read_to_string(&path).with_context(|| format!("could not read {shown}"))?;
         let (driver, undos) = left(&text);
         if let Some((pid, started)) = driver
             && system::started(pid) == Some(started)
         {
-            writeln!(
-                out,
-                "{}: process {pid} still runs, and takes back what it does itself",
-                path.display()
-            )?;
+            let why = "still runs, and takes back what it does itself";
+            writeln!(out, "{shown}: process {pid} {why}")?;
             continue;
         }
         let mut all = true;
@@ -311,7 +274,7 @@ pub(crate) fn clean_up(folder: &Path, out: &mut impl io::Write) -> anyhow::Resul
             }
         }
         if all {
-            fs::remove_file(&path).with_context(|| format!("could not remove {}", path.display()))?;
+            fs::remove_file(&path).with_context(|| format!("could not remove {shown}"))?;
             cleaned += 1;
         } else {
             failed += 1;
@@ -327,7 +290,7 @@ pub(crate) fn clean_up(folder: &Path, out: &mut impl io::Write) -> anyhow::Resul
 
 /// Who wrote a journal, and what is left of it. A last line that was cut off says nothing: what it was about was not done.
 fn left(text: &str) -> (Option<(u32, u64)>, Vec<Undo>) {
-    let (mut driver, mut open) = (None, std::collections::BTreeMap::new());
+    let (mut driver, mut open) = (None, BTreeMap::new());
     for line in text.lines().filter_map(|line| serde_json::from_str(line).ok()) {
         match line {
             Line::Driver { pid, started } => driver = Some((pid, started)),
@@ -439,7 +402,10 @@ mod tests {
 
     #[test]
     fn a_process_that_stands_goes_on() {
-        let mut child = Command::new("sleep").arg("60").spawn().expect("a process");
+        let mut child = std::process::Command::new("sleep")
+            .arg("60")
+            .spawn()
+            .expect("a process");
         let pid = child.id();
         send(pid, Signal::SIGSTOP);
         let state = || fs::read_to_string(format!("/proc/{pid}/stat")).expect("runs");

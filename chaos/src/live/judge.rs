@@ -1,15 +1,18 @@
 //! What was seen, against the rules. Pure: the same record has the same verdict.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 
+use bulkhead_lab::capture::Captured;
 use serde::Serialize;
 
+use super::cluster::Node;
 use super::fault::{Does, Fault, Target};
 use super::micros;
 use super::record::{Seen, What};
 use super::scenario::Expect;
 use crate::counts::{Counts, Tried};
-use crate::history::{Ack, Did};
+use crate::history::Did;
 use crate::rules::{Rule, Violation};
 
 /// For so long after a fault of its node a task may still end for its sake: the node is called down, comes back, and
@@ -59,21 +62,150 @@ impl Done {
     }
 }
 
-/// What the end of a run showed, once every fault was taken back.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct End {
-    /// The secrets that are there.
-    pub(super) secrets: BTreeSet<String>,
-    /// Why the final look failed; nothing: it did not.
-    pub(super) unseen: Option<String>,
+/// A run that is over: what was done and seen, and what the rules say of it.
+#[derive(Debug, Default)]
+pub(super) struct Run {
+    pub(super) nodes: Vec<Node>,
+    pub(super) elapsed_us: u64,
+    pub(super) done: Vec<Done>,
+    pub(super) seen: Seen,
+    pub(super) counts: Counts,
+    /// What passed between the nodes, where that was looked at.
+    pub(super) captured: Option<Captured>,
+    /// Control groups of the cluster, which must be gone with it.
+    pub(super) groups: Vec<PathBuf>,
+    pub(super) broken: Vec<Violation>,
+    /// Rules that nothing in the run could have broken.
+    pub(super) untested: BTreeSet<Rule>,
 }
 
-/// The gap of each fault.
-pub(super) fn gaps(done: &mut [Done], acks: &[Ack]) {
-    let mut answers: Vec<u64> = acks.iter().map(|ack| ack.done_us).collect();
-    answers.sort_unstable();
-    for one in done.iter_mut().filter(|one| one.skipped.is_none()) {
-        one.gap_us = gap(&answers, one.start_us, one.struck_us);
+impl Run {
+    /// The faults that were not left out.
+    pub(super) fn struck(&self) -> impl Iterator<Item = &Done> {
+        self.done.iter().filter(|it| it.skipped.is_none())
+    }
+
+    /// Notes a broken rule that showed at the end.
+    pub(super) fn broke(&mut self, rule: Rule, evidence: String) {
+        self.broken.push(Violation::new(rule, self.elapsed_us, evidence));
+    }
+
+    pub(super) fn untested_if(&mut self, condition: bool, rules: &[Rule]) {
+        self.untested.extend(rules.iter().filter(|_| condition));
+    }
+
+    /// Holds what was seen, what clients did, and the names of the secrets that were there in the end against the rules.
+    pub(super) fn judge(&mut self, did: &Did, secrets: anyhow::Result<BTreeSet<String>>) {
+        let mut answers: Vec<u64> = did.acks.iter().map(|ack| ack.done_us).collect();
+        answers.sort_unstable();
+        for one in self.done.iter_mut().filter(|one| one.skipped.is_none()) {
+            one.gap_us = gap(&answers, one.start_us, one.struck_us);
+        }
+        self.counts = did.counts.clone();
+        let judged = did.contended.judge();
+        self.broken
+            .extend(did.broken.iter().cloned().chain(judged.broken));
+        let mut at_end = Vec::new();
+        for (term, leaders) in self.seen.leaders.iter().filter(|(_, it)| it.len() > 1) {
+            let evidence = format!("term {term} was led by members {leaders:?}");
+            at_end.push((Rule::OneLeaderPerTerm, evidence));
+        }
+        for (sequence, hashes) in self.seen.audit.iter().filter(|(_, it)| it.len() > 1) {
+            let evidence = format!("record {sequence} of the audit log has {} hashes", hashes.len());
+            at_end.push((Rule::OneStatePerIndex, evidence));
+        }
+        match &secrets {
+            Ok(secrets) => at_end.extend(did.against(secrets)),
+            Err(why) => at_end.push((
+                Rule::ServesAgain,
+                format!("the secrets cannot be listed: {why:#}"),
+            )),
+        }
+        for (rule, evidence) in at_end {
+            self.broke(rule, evidence);
+        }
+        self.broken.extend([self.ended(), self.restarted()].concat());
+
+        let (no_tasks, no_refusal) = (self.seen.runs.is_empty(), did.counts[Tried::Refused] == 0);
+        let struck_nobody = self.struck().all(|it| it.nodes.is_empty());
+        let rotated = self.struck().any(|it| matches!(it.fault.does, Does::RotatesRoot));
+        self.untested_if(judged.checked == 0, &[Rule::Linearizable, Rule::FreshReads]);
+        self.untested_if(judged.unclear > 0, &[Rule::Linearizable]);
+        self.untested_if(secrets.is_err(), &[Rule::AcknowledgedIsKept]);
+        self.untested_if(secrets.is_err() || no_refusal, &[Rule::RefusedNeverAppears]);
+        self.untested_if(no_tasks, &[Rule::TasksRunOn, Rule::WhatIsAskedForRuns]);
+        self.untested_if(struck_nobody, &[Rule::EveryoneComesBack]);
+        self.untested_if(!rotated, &[Rule::RotationEnds]);
+    }
+
+    /// Holds the judged run against what its scenario expects.
+    pub(super) fn compare(&mut self, expect: &Expect) {
+        self.untested_if(*expect == Expect::default(), &[Rule::Expected]);
+        if let Some(wanted) = expect.answered {
+            let all = self.counts[Tried::Requests];
+            let answered = all - self.counts[Tried::Unanswered];
+            if all == 0 || (answered as f64 / all as f64) < wanted.share() {
+                let evidence = format!("{answered} of {all} requests were answered, {wanted} expected");
+                self.broke(Rule::Expected, evidence);
+            }
+        }
+        if let Some(wanted) = expect.recovery {
+            for one in self.done.iter().filter(|it| it.skipped.is_none()) {
+                let gap = match one.gap_us {
+                    Some(gap) if gap <= micros(wanted.0) => continue,
+                    Some(gap) => format!("for {} ms", gap / 1_000),
+                    None => "any more".to_owned(),
+                };
+                let evidence = format!("#{} {}: no write was acknowledged {gap}", one.number, one.fault);
+                self.broken
+                    .push(Violation::new(Rule::Expected, one.start_us, evidence));
+            }
+        }
+        let ended = self.seen.runs.values().filter_map(|run| run.gone_us).count();
+        if let Some(wanted) = expect.restarts.filter(|wanted| ended as u64 > *wanted) {
+            let evidence = format!("{ended} tasks ended, {wanted} expected at most");
+            self.broke(Rule::Expected, evidence);
+        }
+    }
+
+    /// Programs that panicked, or ended by themselves otherwise, but for managers that could not write their log a moment ago: on a
+    /// full disk, or where they could open no new part of it.
+    fn ended(&self) -> Vec<Violation> {
+        let mut found = Vec::new();
+        for event in &self.seen.events {
+            let What::Ends { node, how } = &event.what else {
+                continue;
+            };
+            let (name, at_us) = (&self.nodes[*node].name, event.at_us);
+            let cannot_write = self.done.iter().any(|it| {
+                matches!(it.fault.does, Does::FillsDisk | Does::TakesDescriptors)
+                    && it.nodes.contains(name)
+                    && (it.start_us..it.end_us.saturating_add(FULL_US)).contains(&at_us)
+            });
+            if PANICKED.contains(&how.as_str()) {
+                let evidence = format!("{name} ended by a panic: its log says more");
+                found.push(Violation::new(Rule::NoPanic, at_us, evidence));
+            } else if !["killed", "stopped", "exit status: 0"].contains(&how.as_str()) && !cannot_write {
+                let evidence = format!("{name} ended by itself: {how}");
+                found.push(Violation::new(Rule::StartsAgain, at_us, evidence));
+            }
+        }
+        found
+    }
+
+    /// Tasks that ended although nothing that they need was struck.
+    fn restarted(&self) -> Vec<Violation> {
+        let mut found = Vec::new();
+        for run in self.seen.runs.values() {
+            let Some(gone) = run.gone_us else { continue };
+            let mut at_its_node = self.struck().filter(|it| it.workers.contains(&run.node));
+            if !at_its_node.any(|it| it.start_us <= gone && run.seen_us <= it.end_us.saturating_add(GRACE_US))
+            {
+                let evidence = format!("a task of {} on {} ended", run.service, run.node);
+                found.push(Violation::new(Rule::TasksRunOn, gone, evidence));
+            }
+        }
+        found
     }
 }
 
@@ -90,190 +222,11 @@ fn gap(answers: &[u64], start_us: u64, struck_us: u64) -> Option<u64> {
     None
 }
 
-/// The rules that were broken, as far as the record shows, and those that were not put to the test.
-pub(super) fn judge(
-    seen: &Seen,
-    did: &Did,
-    done: &[Done],
-    nodes: &[String],
-    end: &End,
-    end_us: u64,
-) -> (Vec<Violation>, BTreeSet<Rule>) {
-    let judged = did.contended.judge();
-    let mut broken = judged.broken;
-    let mut unknown = BTreeSet::new();
-    if judged.checked == 0 {
-        unknown.extend([Rule::Linearizable, Rule::FreshReads]);
-    }
-    if judged.unclear > 0 {
-        unknown.insert(Rule::Linearizable);
-    }
-    let mut broke = |rule, at_us, evidence| {
-        broken.push(Violation {
-            rule,
-            at_us,
-            evidence,
-        })
-    };
-    for (term, leaders) in seen.leaders.iter().filter(|(_, leaders)| leaders.len() > 1) {
-        broke(
-            Rule::OneLeaderPerTerm,
-            end_us,
-            format!("term {term} was led by members {leaders:?}"),
-        );
-    }
-    for (sequence, hashes) in seen.audit.iter().filter(|(_, hashes)| hashes.len() > 1) {
-        broke(
-            Rule::OneStatePerIndex,
-            end_us,
-            format!("record {sequence} of the audit log has {} hashes", hashes.len()),
-        );
-    }
-    match &end.unseen {
-        Some(why) => {
-            unknown.extend([Rule::AcknowledgedIsKept, Rule::RefusedNeverAppears]);
-            broke(Rule::ServesAgain, end_us, why.clone());
-        }
-        None => {
-            for (rule, evidence) in did.against(&end.secrets) {
-                broke(rule, end_us, evidence);
-            }
-        }
-    }
-    for (rule, at_us, evidence) in ended(seen, done, nodes) {
-        broke(rule, at_us, evidence);
-    }
-    for (gone, evidence) in restarted(seen, done) {
-        broke(Rule::TasksRunOn, gone, evidence);
-    }
-    if seen.runs.is_empty() {
-        unknown.extend([Rule::TasksRunOn, Rule::WhatIsAskedForRuns]);
-    }
-    if did.counts[Tried::Refused] == 0 {
-        unknown.insert(Rule::RefusedNeverAppears);
-    }
-    let strikes = |it: &Done| it.skipped.is_none() && !it.nodes.is_empty();
-    if !done.iter().any(strikes) {
-        unknown.insert(Rule::EveryoneComesBack);
-    }
-    let rotates = |it: &Done| matches!(it.fault.0.does, Does::RotatesRoot) && it.skipped.is_none();
-    if !done.iter().any(rotates) {
-        unknown.insert(Rule::RotationEnds);
-    }
-    (broken, unknown)
-}
-
-/// What a scenario expects and did not come true.
-pub(super) fn unexpected(
-    seen: &Seen,
-    counts: &Counts,
-    done: &[Done],
-    expect: &Expect,
-    end_us: u64,
-) -> Vec<Violation> {
-    let mut broken = Vec::new();
-    let mut broke = |at_us, evidence| {
-        broken.push(Violation {
-            rule: Rule::Expected,
-            at_us,
-            evidence,
-        });
-    };
-    if let Some(wanted) = expect.answered {
-        let (all, failed) = (counts[Tried::Requests], counts[Tried::Unanswered]);
-        let share = (all - failed) as f64 / all.max(1) as f64;
-        if all == 0 || share < wanted.share() {
-            broke(
-                end_us,
-                format!(
-                    "{} of {all} requests were answered, {wanted} expected",
-                    all - failed
-                ),
-            );
-        }
-    }
-    if let Some(wanted) = expect.recovery {
-        for one in done.iter().filter(|it| it.skipped.is_none()) {
-            match one.gap_us {
-                Some(gap) if gap <= micros(wanted.0) => {}
-                gap => {
-                    let gap = gap.map_or("any more".to_owned(), |gap| format!("for {} ms", gap / 1_000));
-                    broke(
-                        one.start_us,
-                        format!("#{} {}: no write was acknowledged {gap}", one.number, one.fault),
-                    );
-                }
-            }
-        }
-    }
-    if let Some(wanted) = expect.restarts {
-        let ended = seen.runs.values().filter(|run| run.gone_us.is_some()).count();
-        if ended as u64 > wanted {
-            broke(end_us, format!("{ended} tasks ended, {wanted} expected at most"));
-        }
-    }
-    broken
-}
-
-/// Programs that panicked, or ended by themselves otherwise, but for managers that could not write their log a moment ago: on a
-/// full disk, or where they could open no new part of it.
-fn ended(seen: &Seen, done: &[Done], nodes: &[String]) -> Vec<(Rule, u64, String)> {
-    let cannot_write = |name: &String, at: u64| {
-        done.iter().any(|it| {
-            matches!(it.fault.0.does, Does::FillsDisk | Does::TakesDescriptors)
-                && it.nodes.contains(name)
-                && (it.start_us..it.end_us.saturating_add(FULL_US)).contains(&at)
-        })
-    };
-    let by_itself = |how: &str| !["killed", "stopped", "exit status: 0"].contains(&how);
-    seen.events
-        .iter()
-        .filter_map(|event| match &event.what {
-            What::Ends { node, how } if PANICKED.contains(&how.as_str()) => Some((
-                Rule::NoPanic,
-                event.at_us,
-                format!("{} ended by a panic: its log says more", nodes[*node]),
-            )),
-            What::Ends { node, how } if by_itself(how) && !cannot_write(&nodes[*node], event.at_us) => {
-                Some((
-                    Rule::StartsAgain,
-                    event.at_us,
-                    format!("{} ended by itself: {how}", nodes[*node]),
-                ))
-            }
-            _ => None,
-        })
-        .collect()
-}
-
-/// Tasks that ended although nothing that they need was struck.
-fn restarted(seen: &Seen, done: &[Done]) -> Vec<(u64, String)> {
-    let mut struck: BTreeMap<&str, Vec<(u64, u64)>> = BTreeMap::new();
-    for one in done.iter().filter(|one| one.skipped.is_none()) {
-        for worker in &one.workers {
-            let span = (one.start_us, one.end_us.saturating_add(GRACE_US));
-            struck.entry(worker.as_str()).or_default().push(span);
-        }
-    }
-    let excused = |node: &str, from: u64, to: u64| {
-        struck
-            .get(node)
-            .is_some_and(|spans| spans.iter().any(|(start, end)| *start <= to && from <= *end))
-    };
-    let mut found = Vec::new();
-    for run in seen.runs.values() {
-        if let Some(gone) = run.gone_us.filter(|gone| !excused(&run.node, run.seen_us, *gone)) {
-            found.push((gone, format!("a task of {} on {} ended", run.service, run.node)));
-        }
-    }
-    found
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::check::{Action, Told};
-    use crate::live::record::{Event, Run};
+    use crate::live::record::{Event, TaskRun};
     use crate::live::scenario::Time;
 
     fn done(fault: &str, workers: &[&str], start_us: u64, end_us: u64) -> Done {
@@ -293,86 +246,82 @@ mod tests {
         }
     }
 
-    fn rules(seen: &Seen, done: &[Done], end: &End) -> Vec<Rule> {
-        judge(seen, &Did::default(), done, &[], end, 99)
-            .0
-            .into_iter()
-            .map(|it| it.rule)
-            .collect()
+    /// The rules that a run has broken.
+    fn rules(run: &mut Run, did: &Did, done: &[Done]) -> Vec<Rule> {
+        (run.done, run.broken) = (done.to_vec(), Vec::new());
+        run.judge(did, Ok(BTreeSet::new()));
+        run.broken.iter().map(|it| it.rule).collect()
     }
 
     #[test]
     fn a_task_may_end_for_a_fault_of_its_own_node_alone() {
-        let mut seen = Seen::default();
-        let run = Run {
+        let (mut run, did) = (Run::default(), Did::default());
+        let task = TaskRun {
             service: "web".into(),
             node: "worker-1".into(),
-            from_us: 0,
             seen_us: 50,
             gone_us: Some(60),
         };
-        seen.runs.insert(vec![1], run);
-        let end = End::default();
-        assert_eq!(rules(&seen, &[], &end), [Rule::TasksRunOn]);
-        assert_eq!(
-            rules(&seen, &[done("kill", &["worker-2"], 10, 70)], &end),
-            [Rule::TasksRunOn]
-        );
-        assert_eq!(
-            rules(&seen, &[done("kill", &["worker-1"], 61, 70)], &end),
-            [Rule::TasksRunOn]
-        );
-        assert_eq!(rules(&seen, &[done("kill", &["worker-1"], 55, 70)], &end), []);
-        assert_eq!(rules(&seen, &[done("kill", &["worker-1"], 10, 20)], &end), []);
-        seen.runs.values_mut().for_each(|run| run.gone_us = None);
-        assert_eq!(rules(&seen, &[], &end), []);
+        run.seen.runs.insert(vec![1], task);
+        assert_eq!(rules(&mut run, &did, &[]), [Rule::TasksRunOn]);
+        let mut killed = |worker, start, end| rules(&mut run, &did, &[done("kill", &[worker], start, end)]);
+        assert_eq!(killed("worker-2", 10, 70), [Rule::TasksRunOn]);
+        assert_eq!(killed("worker-1", 61, 70), [Rule::TasksRunOn]);
+        assert_eq!(killed("worker-1", 55, 70), []);
+        assert_eq!(killed("worker-1", 10, 20), []);
+        run.seen.runs.values_mut().for_each(|run| run.gone_us = None);
+        assert_eq!(rules(&mut run, &did, &[]), []);
     }
 
     #[test]
     fn a_cluster_that_cannot_be_looked_at_does_not_serve() {
-        let unseen = End {
-            unseen: Some("nobody answers".into()),
-            ..End::default()
-        };
-        let (broken, unknown) = judge(&Seen::default(), &Did::default(), &[], &[], &unseen, 99);
-        assert_eq!(broken[0].rule, Rule::ServesAgain);
-        assert!(unknown.contains(&Rule::AcknowledgedIsKept));
+        let mut run = Run::default();
+        run.judge(&Did::default(), Err(anyhow::anyhow!("nobody answers")));
+        assert_eq!(run.broken[0].rule, Rule::ServesAgain);
+        assert!(run.untested.contains(&Rule::AcknowledgedIsKept));
     }
 
     #[test]
     fn a_program_ends_by_itself_on_a_full_disk_alone() {
-        let mut seen = Seen::default();
+        let (mut run, did) = (Run::default(), Did::default());
         for (at_us, how) in [
             (10, "killed"),
             (20, "exit status: 0"),
             (30, "exit status: 74"),
             (31, "exit status: 101"),
         ] {
-            seen.events.push(Event {
-                at_us,
-                what: What::Ends {
-                    node: 0,
-                    how: how.into(),
-                },
-            });
+            let what = What::Ends {
+                node: 0,
+                how: how.into(),
+            };
+            run.seen.events.push(Event { at_us, what });
         }
-        let names = ["manager-1".to_owned()];
-        let rules =
-            |done: &[Done]| -> Vec<Rule> { ended(&seen, done, &names).iter().map(|it| it.0).collect() };
+        run.nodes.push(Node {
+            name: "manager-1".into(),
+            manager: true,
+            address: std::net::Ipv4Addr::LOCALHOST,
+        });
         for fault in ["disk-full", "no-descriptors"] {
             let mut one = done(fault, &[], 25, 28);
-            assert_eq!(rules(&[one.clone()]), [Rule::StartsAgain, Rule::NoPanic]);
-            one.nodes = names.to_vec();
-            assert_eq!(rules(&[one]), [Rule::NoPanic], "{fault} excuses no panic");
+            assert_eq!(
+                rules(&mut run, &did, &[one.clone()]),
+                [Rule::StartsAgain, Rule::NoPanic]
+            );
+            one.nodes = vec!["manager-1".into()];
+            assert_eq!(
+                rules(&mut run, &did, &[one]),
+                [Rule::NoPanic],
+                "{fault} excuses no panic"
+            );
         }
     }
 
     #[test]
     fn two_leaders_of_a_term_two_states_and_a_stale_read_are_seen() {
-        let mut seen = Seen::default();
-        seen.leaders.insert(3, BTreeSet::from([1, 2]));
-        seen.leaders.insert(4, BTreeSet::from([2]));
-        seen.audit.insert(9, BTreeSet::from([vec![1], vec![2]]));
+        let mut run = Run::default();
+        run.seen.leaders.insert(3, BTreeSet::from([1, 2]));
+        run.seen.leaders.insert(4, BTreeSet::from([2]));
+        run.seen.audit.insert(9, BTreeSet::from([vec![1], vec![2]]));
         let mut did = Did::default();
         for (called, from, to) in [(1, None, 1), (3, Some(1), 2)] {
             let number = did.contended.called(0, called, Action::Swap { from, to });
@@ -380,8 +329,7 @@ mod tests {
             did.contended.returned(0, number, called + 1, answer);
         }
         did.contended.looked(0, (5, 6), Some(1), 5);
-        let (broken, _) = judge(&seen, &did, &[], &[], &End::default(), 99);
-        let found: BTreeSet<Rule> = broken.into_iter().map(|it| it.rule).collect();
+        let found = BTreeSet::from_iter(rules(&mut run, &did, &[]));
         let wanted = [
             Rule::OneLeaderPerTerm,
             Rule::OneStatePerIndex,
@@ -393,12 +341,15 @@ mod tests {
 
     #[test]
     fn what_a_scenario_expects_is_held_against_what_was_seen() {
-        let (seen, mut counts) = (Seen::default(), Counts::default());
-        counts.count(Tried::Requests, 1_000);
-        counts.count(Tried::Unanswered, 11);
-        let mut one = done("kill", &[], 10, 20);
-        one.gap_us = Some(2_000_001);
-        let broken = |expect| unexpected(&seen, &counts, &[one.clone()], &expect, 99).len();
+        let mut run = Run::default();
+        run.counts.count(Tried::Requests, 1_000);
+        run.counts.count(Tried::Unanswered, 11);
+        run.done.push(done("kill", &[], 10, 20));
+        run.done[0].gap_us = Some(2_000_001);
+        let mut broken = |expect| {
+            run.compare(&expect);
+            std::mem::take(&mut run.broken).len()
+        };
         let answered = |text: &str| Expect {
             answered: serde_json::from_str(text).ok(),
             ..Expect::default()
@@ -409,8 +360,9 @@ mod tests {
         };
         assert_eq!((broken(answered("\"98%\"")), broken(answered("\"99%\""))), (0, 1));
         assert_eq!((broken(recovery(3)), broken(recovery(2))), (0, 1));
-        let nobody_asked = unexpected(&seen, &Counts::default(), &[], &answered("\"1%\""), 99);
-        assert_eq!(nobody_asked.len(), 1, "no request is no success");
+        let mut nobody_asked = Run::default();
+        nobody_asked.compare(&answered("\"1%\""));
+        assert_eq!(nobody_asked.broken.len(), 1, "no request is no success");
     }
 
     #[test]

@@ -4,20 +4,21 @@
 //! no node, as a client of the cluster, is never cut off.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr};
+
+use bulkhead_lab::PORT;
 
 /// Of a hundred frames so many are lost.
 const LOST_PERCENT: u32 = 20;
 /// The table of our rules; what else a namespace has stays as it is.
-pub(super) const TABLE: &str = "bulkhead_chaos";
+const TABLE: &str = "bulkhead_chaos";
 
 /// Every connection from one node to the managers' port of another goes to another address in place of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Detour {
     pub(super) from: usize,
     pub(super) to: usize,
-    pub(super) through: SocketAddrV4,
+    pub(super) through: SocketAddr,
 }
 
 /// What one fault does to the network. Nodes are numbers, managers first.
@@ -128,96 +129,53 @@ pub(super) fn reset(there: &There) -> Cut {
 }
 
 /// The cuts that are in force, each by the number of its strike.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Links {
-    cuts: BTreeMap<usize, Cut>,
+pub(super) type Links = BTreeMap<usize, Cut>;
+
+/// The command that applies a script in a node's network namespace.
+pub(super) const NFT: &str = "nft -f -";
+
+/// A script that removes our rules, whether there are any or not.
+pub(super) fn no_rules() -> String {
+    format!("table inet {TABLE} {{}}\ndelete table inet {TABLE}\n")
 }
 
-impl Links {
-    pub(super) fn add(&mut self, strike: usize, cut: Cut) {
-        self.cuts.insert(strike, cut);
+/// The script for the namespace of a node: the whole of our rules there, in place of those before.
+pub(super) fn script(links: &Links, node: usize, addresses: &[Ipv4Addr]) -> String {
+    let from = |nodes: &BTreeSet<usize>, verdict: &str| {
+        let list: Vec<String> = nodes.iter().map(|at| addresses[*at].to_string()).collect();
+        format!("    ip saddr {{ {} }} {verdict}\n", list.join(", "))
+    };
+    let others: BTreeSet<usize> = (0..addresses.len()).filter(|it| *it != node).collect();
+    let drops = links.values().flat_map(|cut| &cut.drops);
+    let unheard: BTreeSet<usize> = drops.filter(|(_, to)| *to == node).map(|it| it.0).collect();
+    let (mut input, mut turns, mut stale) = (String::new(), String::new(), String::new());
+    if !unheard.is_empty() {
+        input += &from(&unheard, "drop");
     }
-
-    pub(super) fn of(&self, strike: usize) -> Option<&Cut> {
-        self.cuts.get(&strike)
+    if links.values().any(|cut| cut.loses.contains(&node)) {
+        input += &from(&others, &format!("numgen random mod 100 < {LOST_PERCENT} drop"));
     }
-
-    pub(super) fn remove(&mut self, strike: usize) {
-        self.cuts.remove(&strike);
+    if links.values().any(|cut| cut.resets.contains(&node)) {
+        input += &from(&others, "tcp flags & (syn | rst) == 0 reject with tcp reset");
     }
-
-    /// What `nft -f -` reads in the namespace of a node: the whole of our rules there, in place of those before.
-    pub(super) fn script(&self, node: usize, addresses: &[Ipv4Addr], port: u16) -> String {
-        let mut rules = String::new();
-        let of = |from: &BTreeSet<usize>| {
-            let list: Vec<String> = from
-                .iter()
-                .filter_map(|at| addresses.get(*at))
-                .map(ToString::to_string)
-                .collect();
-            list.join(", ")
-        };
-        let others: BTreeSet<usize> = (0..addresses.len()).filter(|it| *it != node).collect();
-        let unheard: BTreeSet<usize> = self
-            .cuts
-            .values()
-            .flat_map(|cut| &cut.drops)
-            .filter(|(_, to)| *to == node)
-            .map(|(from, _)| *from)
-            .collect();
-        // Writing to a string never fails.
-        if !unheard.is_empty() {
-            let _written = writeln!(rules, "    ip saddr {{ {} }} drop", of(&unheard));
-        }
-        if self.cuts.values().any(|cut| cut.loses.contains(&node)) {
-            let _written = writeln!(
-                rules,
-                "    ip saddr {{ {} }} numgen random mod 100 < {LOST_PERCENT} drop",
-                of(&others)
-            );
-        }
-        if self.cuts.values().any(|cut| cut.resets.contains(&node)) {
-            let _written = writeln!(
-                rules,
-                "    ip saddr {{ {} }} tcp flags & (syn | rst) == 0 reject with tcp reset",
-                of(&others)
-            );
-        }
-        let (mut turns, mut stale) = (String::new(), String::new());
-        let detours = self.cuts.values().flat_map(|cut| &cut.detours);
-        for detour in detours.filter(|it| it.from == node) {
-            let Some(address) = addresses.get(detour.to) else {
-                continue;
-            };
-            let _written = writeln!(
-                turns,
-                "    ip daddr {address} tcp dport {port} dnat ip to {}",
-                detour.through
-            );
-            // What was connected before ends, so that it comes back by the detour.
-            let _written = writeln!(
-                stale,
-                "    ip daddr {address} tcp dport {port} reject with tcp reset"
-            );
-        }
-        let mut script = format!("table inet {TABLE} {{}}\ndelete table inet {TABLE}\n");
-        if rules.is_empty() && turns.is_empty() {
-            return script;
-        }
-        let _written = write!(
-            script,
-            "table inet {TABLE} {{\n  chain in {{\n    type filter hook input priority 0; policy accept;\n{rules}  }}\n"
-        );
-        if !turns.is_empty() {
-            let _written = write!(
-                script,
-                "  chain turn {{\n    type nat hook output priority -100; policy accept;\n{turns}  }}\n  \
-                 chain out {{\n    type filter hook output priority 0; policy accept;\n{stale}  }}\n"
-            );
-        }
-        script.push_str("}\n");
-        script
+    let detours = links.values().flat_map(|cut| &cut.detours);
+    for detour in detours.filter(|it| it.from == node) {
+        let to = format!("    ip daddr {} tcp dport {PORT}", addresses[detour.to]);
+        turns += &format!("{to} dnat ip to {}\n", detour.through);
+        // What was connected before ends, so that it comes back by the detour.
+        stale += &format!("{to} reject with tcp reset\n");
     }
+    if input.is_empty() && turns.is_empty() {
+        return no_rules();
+    }
+    let chain =
+        |name, kind, rules| format!("  chain {name} {{\n    type {kind}; policy accept;\n{rules}  }}\n");
+    let mut chains = chain("in", "filter hook input priority 0", input);
+    if !turns.is_empty() {
+        chains += &chain("turn", "nat hook output priority -100", turns);
+        chains += &chain("out", "filter hook output priority 0", stale);
+    }
+    format!("{}table inet {TABLE} {{\n{chains}}}\n", no_rules())
 }
 
 #[cfg(test)]
@@ -294,10 +252,10 @@ mod tests {
     fn rules_are_those_of_all_cuts_and_gone_with_them() {
         let addresses: Vec<Ipv4Addr> = (1..=3).map(|host| Ipv4Addr::new(10, 77, 0, host)).collect();
         let mut links = Links::default();
-        links.add(1, at(deafen, 0, 3, 3));
-        links.add(2, at(reset, 0, 3, 3));
-        let through = SocketAddrV4::new(Ipv4Addr::new(10, 77, 0, 254), 4_000);
-        links.add(
+        links.insert(1, at(deafen, 0, 3, 3));
+        links.insert(2, at(reset, 0, 3, 3));
+        let through = SocketAddr::from(([10, 77, 0, 254], 4_000));
+        links.insert(
             3,
             Cut {
                 detours: vec![Detour {
@@ -308,7 +266,7 @@ mod tests {
                 ..Cut::default()
             },
         );
-        let script = links.script(0, &addresses, 7443);
+        let script = super::script(&links, 0, &addresses);
         assert!(
             script.contains("ip saddr { 10.77.0.2, 10.77.0.3 } drop"),
             "{script}"
@@ -318,11 +276,11 @@ mod tests {
             script.contains("ip daddr 10.77.0.3 tcp dport 7443 dnat ip to 10.77.0.254:4000"),
             "{script}"
         );
-        assert!(!links.script(1, &addresses, 7443).contains("drop"));
+        assert!(!super::script(&links, 1, &addresses).contains("drop"));
         for strike in 1..=3 {
-            links.remove(strike);
+            links.remove(&strike);
         }
         let nothing = format!("table inet {TABLE} {{}}\ndelete table inet {TABLE}\n");
-        assert_eq!(links.script(0, &addresses, 7443), nothing);
+        assert_eq!(super::script(&links, 0, &addresses), nothing);
     }
 }

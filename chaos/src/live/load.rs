@@ -13,38 +13,34 @@ use super::scenario::Service;
 use crate::client::CALL;
 use crate::counts::Tried;
 
-/// Asks a service again and again, until it is dropped: each time one of the nodes where it was last seen to run, as whoever
-/// stands before it would. `address` says where a node is now.
-pub(super) async fn ask(
-    service: Service,
-    port: u16,
-    address: impl Fn(usize) -> Ipv4Addr,
-    pause: Duration,
-    record: Arc<Record>,
-) {
+/// Between two requests of one client.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Asks a service again and again, until it is dropped: each time one of the nodes where it was last seen to run, as a load
+/// balancer would.
+pub(super) async fn ask(service: Service, port: u16, record: Arc<Record>) {
     for turn in 0.. {
         let at_us = record.now_us();
-        let known = record.seen().places.get(&service.name).cloned();
-        let Some(places) = known else {
-            sleep(pause).await; // nobody has looked yet
-            continue;
-        };
-        let node = places.get(turn % places.len().max(1)).copied();
-        let answered = match node {
-            Some(node) => get(address(node), port, &service.path).await,
-            None => false,
-        };
-        {
-            let mut did = record.history.did();
-            did.counts.count(Tried::Requests, 1);
-            did.counts.count(Tried::Unanswered, u64::from(!answered));
+        let places = record.seen().places.get(&service.name).cloned();
+        // There are none until somebody has looked.
+        if let Some(places) = places {
+            let node = places.get(turn % places.len().max(1)).copied();
+            let answered = match node.map(|node| record.seen().addresses[node]) {
+                Some(address) => get(address, port, &service.path).await,
+                None => false,
+            };
+            record.history.count(Tried::Requests);
+            if !answered {
+                record.history.count(Tried::Unanswered);
+            }
+            let request = Request {
+                node,
+                at_us,
+                answered,
+            };
+            record.seen().requests.push(request);
         }
-        record.seen().requests.push(Request {
-            node,
-            at_us,
-            answered,
-        });
-        sleep(pause).await;
+        sleep(PAUSE).await;
     }
 }
 

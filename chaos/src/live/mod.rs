@@ -14,20 +14,22 @@ mod journal;
 mod judge;
 mod links;
 mod load;
+mod logs;
 mod plan;
 mod proxy;
 mod record;
 mod report;
 mod scenario;
 mod watch;
+mod workload;
 
-pub(crate) use campaign::{Campaign, run};
+pub(crate) use campaign::Campaign;
 pub(crate) use cluster::Ground;
 pub(crate) use fault::must_be_there;
 pub(crate) use journal::{FOLDER, clean_up};
 pub(crate) use plan::Plan;
+pub(crate) use scenario::Nodes;
 pub use scenario::Scenario;
-pub(crate) use scenario::{Expect, Service};
 
 fn micros(time: std::time::Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)

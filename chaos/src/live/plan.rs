@@ -8,12 +8,12 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::fault::{Fault, Strike, Target};
 
 /// What a campaign is about.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Plan {
     /// Everything of nodes and networks; what machines lack and wrong clocks have plans of their own.
@@ -30,6 +30,12 @@ pub(crate) enum Plan {
     Clock,
     /// More managers fail at once than the cluster can lose.
     Quorum,
+}
+
+impl std::fmt::Display for Plan {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.serialize(f) // as `--plan` takes it
+    }
 }
 
 /// Before the first strike and after the last one the cluster is left alone.

@@ -1,13 +1,13 @@
 //! A way between two nodes that is slow, or changes bytes: this kernel may have no device that does it.
 
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::sim::dice::Dice;
 
@@ -24,73 +24,37 @@ pub(super) enum Harm {
 const CONNECTIONS: usize = 256;
 const PIECE_BYTES: usize = 16 << 10;
 
-/// A way to one address. It ends, with all that goes through it, when this is dropped.
-#[derive(Debug)]
-pub(super) struct Proxy {
-    pub(super) address: SocketAddrV4,
-    _serves: AbortOnDropHandle<()>,
-}
-
-impl Proxy {
-    /// Listens at a free port of this address.
-    pub(super) async fn open(
-        own: Ipv4Addr,
-        to: SocketAddrV4,
-        harm: Harm,
-        seed: u64,
-    ) -> std::io::Result<Self> {
-        let listener = TcpListener::bind((own, 0)).await?;
-        let SocketAddr::V4(address) = listener.local_addr()? else {
-            return Err(std::io::ErrorKind::AddrNotAvailable.into());
-        };
-        let serves = tokio::spawn(serve(listener, to, harm, seed));
-        Ok(Self {
-            address,
-            _serves: AbortOnDropHandle::new(serves),
-        })
-    }
-}
-
-async fn serve(listener: TcpListener, to: SocketAddrV4, harm: Harm, seed: u64) {
+/// Passes each connection on to one address. Dropping the future ends all that goes through it.
+pub(super) async fn serve(listener: TcpListener, to: SocketAddr, harm: Harm, seed: u64) {
     let mut connections = JoinSet::new();
     for number in 0_u64.. {
         while connections.len() >= CONNECTIONS {
             connections.join_next().await;
         }
-        let Ok((one, _)) = listener.accept().await else {
+        let Ok((mut one, _)) = listener.accept().await else {
             sleep(Duration::from_millis(10)).await; // out of descriptors for a moment
             continue;
         };
         while connections.try_join_next().is_some() {}
         let dice = Dice::new(seed, number);
         connections.spawn(async move {
-            let Ok(other) = TcpStream::connect(to).await else {
+            let Ok(mut other) = TcpStream::connect(to).await else {
                 return;
             };
             let _flat = (one.set_nodelay(true), other.set_nodelay(true)); // slower, otherwise
-            let ((mut from_one, mut to_one), (mut from_other, mut to_other)) =
-                (one.into_split(), other.into_split());
+            let ((from_one, to_one), (from_other, to_other)) = (one.split(), other.split());
             // The first direction that ends takes the other one with it: to both ends it is one connection.
             tokio::select! {
-                () = pass(&mut from_one, &mut to_other, harm, &dice) => {}
-                () = pass(&mut from_other, &mut to_one, harm, &dice) => {}
+                () = pass(from_one, to_other, harm, &dice) => {}
+                () = pass(from_other, to_one, harm, &dice) => {}
             }
         });
     }
 }
 
-async fn pass(
-    from: &mut (impl AsyncRead + Unpin),
-    to: &mut (impl AsyncWrite + Unpin),
-    harm: Harm,
-    dice: &Dice,
-) {
+async fn pass(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, harm: Harm, dice: &Dice) {
     let mut piece = vec![0; PIECE_BYTES];
-    loop {
-        let read = match from.read(&mut piece).await {
-            Ok(0) | Err(_) => return,
-            Ok(read) => read,
-        };
+    while let Ok(read @ 1..) = from.read(&mut piece).await {
         match harm {
             Harm::Delay(most) => sleep(most.mul_f64(dice.below(1_000) as f64 / 1_000.0)).await,
             Harm::Corrupt(of) => {
@@ -111,14 +75,12 @@ mod tests {
 
     async fn through(harm: Harm) -> (Vec<u8>, Vec<u8>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let SocketAddr::V4(to) = listener.local_addr().expect("its own") else {
-            unreachable!("bound to IPv4")
-        };
-        let proxy = Proxy::open(Ipv4Addr::LOCALHOST, to, harm, 1)
-            .await
-            .expect("a port");
+        let to = listener.local_addr().expect("its own");
+        let proxy = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = proxy.local_addr().expect("its own");
+        tokio::spawn(serve(proxy, to, harm, 1));
         let sent: Vec<u8> = (0..200_000_u32).map(|it| it.to_le_bytes()[0]).collect();
-        let mut client = TcpStream::connect(proxy.address).await.expect("connected");
+        let mut client = TcpStream::connect(address).await.expect("connected");
         let copy = sent.clone();
         let writer = tokio::spawn(async move {
             client.write_all(&copy).await.expect("sent");

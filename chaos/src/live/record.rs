@@ -1,12 +1,14 @@
 //! What clients did and what was seen, while it happens.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bulkhead_identity::seam::SystemClock;
 use serde::Serialize;
 use tokio::time::Instant;
 
+use super::cluster::Node;
 use crate::history::History;
 
 /// A request to a service.
@@ -18,13 +20,12 @@ pub(super) struct Request {
     pub(super) answered: bool,
 }
 
-/// A task of one of the run's services, from when to when it was seen to run.
+/// A task of one of the run's services, and until when it was seen to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Run {
+pub(super) struct TaskRun {
     pub(super) service: String,
     /// The name of its node.
     pub(super) node: String,
-    pub(super) from_us: u64,
     /// Last seen.
     pub(super) seen_us: u64,
     /// When it was seen to run no more.
@@ -74,7 +75,7 @@ pub(super) struct Sample {
 pub(super) struct Seen {
     pub(super) requests: Vec<Request>,
     /// Tasks, by their ids.
-    pub(super) runs: BTreeMap<Vec<u8>, Run>,
+    pub(super) runs: BTreeMap<Vec<u8>, TaskRun>,
     pub(super) events: Vec<Event>,
     /// Of each term, the members that were said to lead it.
     pub(super) leaders: BTreeMap<u64, BTreeSet<u64>>,
@@ -84,6 +85,8 @@ pub(super) struct Seen {
     pub(super) samples: BTreeMap<usize, Vec<Sample>>,
     /// Of each service, the nodes on which tasks of it were seen to run last.
     pub(super) places: BTreeMap<String, Vec<usize>>,
+    /// Where each node is now: a container may get another address.
+    pub(super) addresses: Vec<Ipv4Addr>,
     /// When a manager answered last.
     pub(super) answered_us: u64,
     /// The manager that leads, by number, and its term.
@@ -93,29 +96,32 @@ pub(super) struct Seen {
 /// The record of a run, which all that run in it share.
 #[derive(Debug)]
 pub(super) struct Record {
-    start: Instant,
+    /// When the run began.
+    pub(super) start: Instant,
+    /// The nodes as they were then.
+    pub(super) nodes: Vec<Node>,
     /// What clients of the cluster did.
     pub(super) history: History,
     seen: Mutex<Seen>,
 }
 
 impl Record {
-    pub(super) fn begin() -> Self {
+    pub(super) fn begin(nodes: &[Node]) -> Self {
+        let seen = Seen {
+            addresses: nodes.iter().map(|node| node.address).collect(),
+            ..Seen::default()
+        };
         Self {
+            nodes: nodes.to_vec(),
             start: Instant::now(),
             history: History::new(Arc::new(SystemClock::start())),
-            seen: Mutex::default(),
+            seen: Mutex::new(seen),
         }
     }
 
     /// Microseconds since the run began.
     pub(super) fn now_us(&self) -> u64 {
         self.history.now_us()
-    }
-
-    /// When the run began.
-    pub(super) fn start(&self) -> Instant {
-        self.start
     }
 
     pub(super) fn seen(&self) -> MutexGuard<'_, Seen> {

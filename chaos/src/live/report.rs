@@ -1,10 +1,7 @@
 //! The report of a run on real programs, in the forms that all reports have.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
+use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use bulkhead_lab::capture::Captured;
 use serde::Serialize;
@@ -12,17 +9,15 @@ use serde::Serialize;
 use super::campaign::Campaign;
 use super::cluster::{Ground, Node};
 use super::fault::Strike;
-use super::judge::Done;
-use super::record::{Event, Record, Request, Sample, What};
+use super::judge::{Done, Run};
+use super::record::{Event, Request, Sample, What};
 use super::scenario::Expect;
 use crate::counts::{Counts, Tried};
-use crate::report::markdown;
+use crate::report::markdown::{self, millis, table};
 use crate::report::picture::Colour;
-use crate::report::timeline::{
-    BROKEN, Bar, FAULT, FAULT_EDGE, LEADS, Lane, RUNS, Shade, Timeline, Turn, WELL, bars,
-};
-use crate::report::{self, Covered, Judged, Program, SCHEMA, Verdict, rank};
-use crate::rules::{LIVE, Rule, Violation};
+use crate::report::timeline::{BROKEN, Bar, FAULT, FAULT_EDGE, LEADS, Lane, RUNS, Shade, Timeline, WELL};
+use crate::report::{self, Covered, Head, Judged, Verdict, rank};
+use crate::rules::{LIVE, Rule};
 
 /// Tasks of a worker.
 const TASKS: Colour = [120, 170, 120];
@@ -51,22 +46,6 @@ const OPERATIONS: [Tried; 8] = [
     Tried::Unanswered,
 ];
 
-/// What came of a run.
-#[derive(Debug)]
-pub(super) struct Run {
-    pub(super) nodes: Vec<Node>,
-    pub(super) elapsed_us: u64,
-    pub(super) done: Vec<Done>,
-    pub(super) broken: Vec<Violation>,
-    /// Rules that were put to the test.
-    pub(super) tried: BTreeSet<Rule>,
-    /// What passed between the nodes, where that was looked at.
-    pub(super) captured: Option<Captured>,
-    pub(super) record: Arc<Record>,
-    /// Control groups of the cluster, which must be gone with it.
-    pub(super) groups: Vec<PathBuf>,
-}
-
 /// What a node's programs took.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 struct Curve {
@@ -89,286 +68,207 @@ struct Gaps {
     most_ms: u64,
 }
 
-/// The report.
+/// What `report.json` holds.
 #[derive(Debug, Serialize)]
-pub(super) struct Document {
-    schema: u32,
-    level: &'static str,
-    program: Program,
-    verdict: Verdict,
-    name: String,
+struct Document<'a> {
+    #[serde(flatten)]
+    head: Head,
+    name: &'a str,
     seed: u64,
-    topology: Vec<Node>,
+    topology: &'a [Node],
     elapsed_us: u64,
     rules: Vec<Judged>,
     operations: Counts,
     leader_changes: usize,
-    faults: Vec<Done>,
+    faults: &'a [Done],
     gaps: Vec<Gaps>,
     coverage: Vec<Covered>,
     /// What passed between the nodes, where secrets were looked for in it.
-    captured: Option<Captured>,
+    captured: Option<&'a Captured>,
     expect: Expect,
     resources: Vec<Curve>,
-    events: Vec<Event>,
-    planned: Vec<Strike>,
-    replay: String,
-    #[serde(skip)]
-    picture: Timeline,
+    events: &'a [Event],
+    planned: &'a [Strike],
+    replay: &'a str,
 }
 
-impl Document {
-    pub(super) fn new(campaign: &Campaign, run: Run) -> io::Result<Self> {
-        let (seen, did) = (run.record.seen(), run.record.history.did());
-        let rules = Rule::of(LIVE).map(|rule| {
-            let of_it = run.broken.iter().filter(|it| it.rule == rule);
-            let evidence = of_it.map(|it| format!("{} ms: {}", it.at_us / 1_000, it.evidence));
-            Judged::new(rule, run.tried.contains(&rule), evidence.collect())
-        });
-        let struck = run.done.iter().filter(|it| it.skipped.is_none()).count() as u64;
-        let frames = run.captured.as_ref().map(|it| Covered {
-            what: "frames between nodes that were looked at",
-            count: it.frames,
-            least: 1_000,
-        });
-        let coverage = [
-            Covered {
-                what: "faults",
-                count: struck,
-                // Some find nobody to strike, as the leader while there is none.
-                least: (campaign.strikes.len() as u64 * 7).div_ceil(10),
-            },
-            Covered {
-                what: "writes acknowledged",
-                count: did.counts[Tried::Accepted],
-                least: 20,
-            },
-        ];
-        let coverage: Vec<Covered> = coverage.into_iter().chain(frames).collect();
-        let verdict = report::verdict(!run.broken.is_empty(), &coverage);
-        Ok(Self {
-            schema: SCHEMA,
-            level: match campaign.ground {
-                Ground::Namespaces { .. } => "live, network namespaces",
-                Ground::Compose { .. } => "live, docker-compose",
-                Ground::Context { .. } => "live, a context",
-            },
-            program: Program::this()?,
-            verdict,
-            name: campaign.name.clone(),
-            seed: campaign.seed,
-            rules: rules.collect(),
-            operations: did.counts.only(&OPERATIONS),
-            leader_changes: seen.leaders.len().saturating_sub(1),
-            gaps: gaps(&run.done),
-            coverage,
-            captured: run.captured.clone(),
-            expect: campaign.expect,
-            resources: run
-                .nodes
-                .iter()
-                .enumerate()
-                .map(|(at, node)| curve(node, seen.samples.get(&at)))
-                .collect(),
-            events: seen.events.clone(),
-            planned: campaign.strikes.clone(),
-            replay: campaign.replay.clone(),
-            picture: picture(&run, &seen.events, &seen.requests),
-            topology: run.nodes.clone(),
-            elapsed_us: run.elapsed_us,
-            faults: run.done.clone(),
-        })
+/// Writes the report of a run into its folder, prints its summary, and returns its verdict.
+pub(super) fn write(campaign: &Campaign, run: &Run) -> io::Result<Verdict> {
+    let scenario = &campaign.scenario;
+    let level = match campaign.ground {
+        Ground::Namespaces { .. } => "live, network namespaces",
+        Ground::Compose { .. } => "live, docker-compose",
+        Ground::Context { .. } => "live, a context",
+    };
+    let rules = Rule::of(LIVE).map(|rule| {
+        let of_it = run.broken.iter().filter(|it| it.rule == rule);
+        let evidence = of_it.map(|it| format!("{}: {}", millis(it.at_us), it.evidence));
+        Judged::new(rule, !run.untested.contains(&rule), evidence.collect())
+    });
+    let covered = |what, count, least| Covered { what, count, least };
+    // Some find nobody to strike, as the leader while there is none.
+    let most = (scenario.strikes.len() as u64 * 7).div_ceil(10);
+    let mut coverage = vec![
+        covered("faults", run.struck().count() as u64, most),
+        covered("writes acknowledged", run.counts[Tried::Accepted], 20),
+    ];
+    if let Some(Captured { frames, .. }) = run.captured {
+        coverage.push(covered("frames between nodes that were looked at", frames, 1_000));
     }
+    let document = Document {
+        head: Head::new(level, !run.broken.is_empty(), &coverage)?,
+        name: &scenario.name,
+        seed: scenario.seed,
+        topology: &run.nodes,
+        elapsed_us: run.elapsed_us,
+        rules: rules.collect(),
+        operations: run.counts.only(&OPERATIONS),
+        leader_changes: run.seen.leaders.len().saturating_sub(1),
+        faults: &run.done,
+        gaps: gaps(run),
+        coverage,
+        captured: run.captured.as_ref(),
+        expect: scenario.expect,
+        resources: (0..run.nodes.len()).map(|at| curve(run, at)).collect(),
+        events: &run.seen.events,
+        planned: &scenario.strikes,
+        replay: &campaign.replay,
+    };
+    report::write(&campaign.report, &document, &document.page(), &timeline(run))?;
+    document.print_summary(run.struck().count());
+    Ok(document.head.verdict)
+}
 
-    pub(super) fn verdict(&self) -> Verdict {
-        self.verdict
-    }
-
-    fn operations(&self) -> [u64; 8] {
-        OPERATIONS.map(|tried| self.operations[tried])
-    }
-
-    /// The last line that a user sees.
-    pub(super) fn summary(&self) -> String {
-        let struck = self.faults.iter().filter(|it| it.skipped.is_none()).count();
-        let [accepted, _, unknown, _, reads, _, requests, unanswered] = self.operations();
-        let mut text = format!(
+impl Document<'_> {
+    /// The last lines that a user sees.
+    fn print_summary(&self, struck: usize) {
+        let counts = &self.operations;
+        println!(
             "{}: {struck} faults in {} s; {} writes acknowledged, {} of unknown outcome, {} reads; {} of {} requests answered; {} leader changes",
-            markdown::says(self.verdict),
+            self.head.verdict.says(),
             self.elapsed_us / 1_000_000,
-            accepted,
-            unknown,
-            reads,
-            requests - unanswered,
-            requests,
+            counts[Tried::Accepted],
+            counts[Tried::Unknown],
+            counts[Tried::Reads],
+            counts[Tried::Requests] - counts[Tried::Unanswered],
+            counts[Tried::Requests],
             self.leader_changes,
         );
         for rule in &self.rules {
             for evidence in rule.evidence.iter().take(SAID) {
-                // Writing to a string never fails.
-                let _written = write!(text, "\nbroken: {}: {evidence}", rule.says);
+                println!("broken: {}: {evidence}", rule.says);
             }
             if rule.evidence.len() > SAID {
-                let _written = write!(text, "\nbroken: {} more times", rule.evidence.len() - SAID);
+                println!("broken: {} more times", rule.evidence.len() - SAID);
             }
         }
-        text
     }
 
-    /// Writes the folder.
-    pub(super) fn write(&self, folder: &Path) -> io::Result<()> {
-        let mut page = String::new();
-        // Writing to a string never fails.
-        let _written = self.page(&mut page);
-        report::write(folder, self, &page, &self.picture.draw())
-    }
-
-    /// What each node used, and each fault.
-    fn tables(&self, page: &mut String) -> std::fmt::Result {
-        writeln!(
-            page,
-            "\n| node | memory, most | grows by, each hour | descriptors | threads |\n|---|---|---|---|---|"
-        )?;
-        for it in &self.resources {
+    /// The paragraphs of `report.md`.
+    fn page(&self) -> Vec<String> {
+        let (head, counts) = (&self.head, &self.operations);
+        let managers = self.topology.iter().filter(|node| node.manager).count();
+        let mut page = vec![
+            format!("# {}: {}: {}", head.level, self.name, head.verdict.says()),
+            format!(
+                "{managers} managers and {} workers for {} s, seed {}. {}",
+                self.topology.len() - managers,
+                self.elapsed_us / 1_000_000,
+                self.seed,
+                head.program.says()
+            ),
+            markdown::rules(&self.rules),
+            format!(
+                "Operations: {} writes acknowledged, {} refused, {} of unknown outcome, {} sent again; \
+                 {} reads, {} not answered. Requests to services: {}, {} not answered. Leader changes: {}.",
+                counts[Tried::Accepted],
+                counts[Tried::Refused],
+                counts[Tried::Unknown],
+                counts[Tried::Repeats],
+                counts[Tried::Reads],
+                counts[Tried::Unread],
+                counts[Tried::Requests],
+                counts[Tried::Unanswered],
+                self.leader_changes
+            ),
+            markdown::covered(&self.coverage),
+        ];
+        page.extend(self.captured.map(|it| {
+            let (frames, mib, missed) = (it.frames, it.bytes >> 20, it.missed);
+            format!("Between the nodes {frames} frames of {mib} MiB were looked at for secrets, and {missed} passed too fast.")
+        }));
+        let gaps = self.gaps.iter().map(|it| {
+            let times = format!("{} ms | {} ms | {} ms", it.p50_ms, it.p99_ms, it.most_ms);
+            format!("{} | {} | {times}", it.fault, it.count)
+        });
+        let resources = self.resources.iter().map(|it| {
             let slope = it
                 .slope_kib_per_hour
-                .map_or("-".to_owned(), |it| format!("{it:.0} KiB"));
-            writeln!(
-                page,
-                "| {} | {} KiB | {slope} | {} | {} |",
-                it.node, it.most_kib, it.most_descriptors, it.most_threads
-            )?;
-        }
-        writeln!(
-            page,
-            "\n| # | fault | of | from | to | taken back by | no write for |\n|---|---|---|---|---|---|---|"
-        )?;
-        for it in &self.faults {
+                .map_or("-".into(), |it| format!("{it:.0} KiB"));
+            let memory = format!("{} KiB | {slope}", it.most_kib);
+            format!(
+                "{} | {memory} | {} | {}",
+                it.node, it.most_descriptors, it.most_threads
+            )
+        });
+        let faults = self.faults.iter().map(|it| {
             let (of, undo) = match &it.skipped {
                 Some(why) => (format!("left out: {why}"), "-"),
                 None if it.nodes.is_empty() => ("all".to_owned(), it.undo),
                 None => (it.whom(), it.undo),
             };
-            let gap = it
-                .gap_us
-                .map_or("-".to_owned(), |it| format!("{} ms", it / 1_000));
-            writeln!(
-                page,
-                "| {} | {} | {} | {} ms | {} ms | {undo} | {gap} |",
-                it.number,
-                it.fault,
-                of.replace('|', "\\|"),
-                it.start_us / 1_000,
-                it.end_us / 1_000
-            )?;
-        }
-        Ok(())
-    }
-
-    fn page(&self, page: &mut String) -> std::fmt::Result {
-        writeln!(
-            page,
-            "# {}: {}: {}\n",
-            self.level,
-            self.name,
-            markdown::says(self.verdict)
-        )?;
-        let managers = self.topology.iter().filter(|node| node.manager).count();
-        writeln!(
-            page,
-            "{managers} managers and {} workers for {} s, seed {}. {}\n",
-            self.topology.len() - managers,
-            self.elapsed_us / 1_000_000,
-            self.seed,
-            self.program
-        )?;
-        markdown::rules(page, &self.rules)?;
-        let [
-            accepted,
-            refused,
-            unknown,
-            repeats,
-            reads,
-            unread,
-            requests,
-            unanswered,
-        ] = self.operations();
-        writeln!(
-            page,
-            "\nOperations: {accepted} writes acknowledged, {refused} refused, {unknown} of unknown outcome, {repeats} sent again; \
-             {reads} reads, {unread} not answered. Requests to services: {requests}, {unanswered} not answered. Leader changes: {}.\n",
-            self.leader_changes
-        )?;
-        markdown::covered(page, &self.coverage)?;
-        if let Some(it) = &self.captured {
-            writeln!(
-                page,
-                "\nBetween the nodes {} frames of {} MiB were looked at for secrets, and {} passed too fast.",
-                it.frames,
-                it.bytes >> 20,
-                it.missed
-            )?;
-        }
-        writeln!(page, "\n![a lane for each node, with its faults](timeline.svg)\n")?;
-        writeln!(
-            page,
-            "The longest time without an acknowledged write that a fault can have begun:\n"
-        )?;
-        writeln!(
-            page,
-            "| fault | times | p50 | p99 | most |\n|---|---|---|---|---|"
-        )?;
-        for it in &self.gaps {
-            writeln!(
-                page,
-                "| {} | {} | {} ms | {} ms | {} ms |",
-                it.fault, it.count, it.p50_ms, it.p99_ms, it.most_ms
-            )?;
-        }
-        self.tables(page)?;
-        writeln!(
-            page,
-            "\nTo run it again (the same faults; when exactly they strike is the machine's):\n\n    {}",
-            self.replay
-        )
+            let (of, gap) = (of.replace('|', "\\|"), it.gap_us.map_or("-".into(), millis));
+            let (number, from, to) = (it.number, millis(it.start_us), millis(it.end_us));
+            format!("{number} | {} | {of} | {from} | {to} | {undo} | {gap}", it.fault)
+        });
+        page.extend([
+            "![a lane for each node, with its faults](timeline.svg)".to_owned(),
+            "The longest time without an acknowledged write that a fault can have begun:".to_owned(),
+            table("fault | times | p50 | p99 | most", gaps),
+            table(
+                "node | memory, most | grows by, each hour | descriptors | threads",
+                resources,
+            ),
+            table(
+                "# | fault | of | from | to | taken back by | no write for",
+                faults,
+            ),
+            "To run it again (the same faults; when exactly they strike is the machine's):".to_owned(),
+            markdown::quoted([self.replay]),
+        ]);
+        page
     }
 }
 
-fn gaps(done: &[Done]) -> Vec<Gaps> {
-    let mut by: BTreeMap<String, Vec<u64>> = BTreeMap::new();
-    for one in done {
-        if let Some(gap) = one.gap_us.filter(|_| one.skipped.is_none()) {
-            let whom = if one.nodes.is_empty() {
-                String::new()
-            } else {
-                format!(" of {}", one.target)
-            };
-            by.entry(format!("{}{whom}", one.fault))
-                .or_default()
-                .push(gap / 1_000);
-        }
+fn gaps(run: &Run) -> Vec<Gaps> {
+    let mut by_fault: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+    for (one, gap) in run.struck().filter_map(|it| Some((it, it.gap_us?))) {
+        let fault = match one.nodes.is_empty() {
+            true => one.fault.to_string(),
+            false => format!("{} of {}", one.fault, one.target),
+        };
+        by_fault.entry(fault).or_default().push(gap / 1_000);
     }
-    by.into_iter()
-        .map(|(fault, mut all)| {
-            all.sort_unstable();
-            let at = |percent| all[rank(all.len(), percent)];
-            Gaps {
-                fault,
-                count: all.len(),
-                p50_ms: at(50),
-                p99_ms: at(99),
-                most_ms: at(100),
-            }
-        })
-        .collect()
+    let summed_up = |(fault, mut all): (String, Vec<u64>)| {
+        all.sort_unstable();
+        let at = |percent| all[rank(all.len(), percent)];
+        Gaps {
+            fault,
+            count: all.len(),
+            p50_ms: at(50),
+            p99_ms: at(99),
+            most_ms: at(100),
+        }
+    };
+    by_fault.into_iter().map(summed_up).collect()
 }
 
-fn curve(node: &Node, samples: Option<&Vec<Sample>>) -> Curve {
-    let samples = samples.map(Vec::as_slice).unwrap_or_default();
+fn curve(run: &Run, node: usize) -> Curve {
+    let samples = run.seen.samples.get(&node).map_or(&[][..], Vec::as_slice);
     let most = |of: fn(&Sample) -> u64| samples.iter().map(of).max().unwrap_or_default();
     let every = samples.len().div_ceil(SAMPLES).max(1);
     Curve {
-        node: node.name.clone(),
+        node: run.nodes[node].name.clone(),
         slope_kib_per_hour: slope(samples),
         most_kib: most(|it| it.resident_kib),
         most_descriptors: most(|it| it.descriptors),
@@ -383,155 +283,80 @@ fn slope(samples: &[Sample]) -> Option<f64> {
     if rest.len() < 30 {
         return None;
     }
-    let x = |it: &Sample| it.at_us as f64 / 3.6e9;
-    let count = rest.len() as f64;
-    let mean = |of: &dyn Fn(&Sample) -> f64| rest.iter().map(of).sum::<f64>() / count;
-    let (mean_x, mean_y) = (mean(&x), mean(&|it| it.resident_kib as f64));
-    let up: f64 = rest
-        .iter()
-        .map(|it| (x(it) - mean_x) * (it.resident_kib as f64 - mean_y))
-        .sum();
-    let down: f64 = rest.iter().map(|it| (x(it) - mean_x).powi(2)).sum();
-    (down > 0.0).then_some(up / down)
+    let (hours, kib) = (
+        |it: &Sample| it.at_us as f64 / 3.6e9,
+        |it: &Sample| it.resident_kib as f64,
+    );
+    let mean = |of: &dyn Fn(&Sample) -> f64| rest.iter().map(of).sum::<f64>() / rest.len() as f64;
+    let (mean_hours, mean_kib) = (mean(&hours), mean(&kib));
+    let covariance = mean(&|it| (hours(it) - mean_hours) * (kib(it) - mean_kib));
+    let variance = mean(&|it| (hours(it) - mean_hours).powi(2));
+    (variance > 0.0).then_some(covariance / variance)
 }
 
-fn picture(run: &Run, events: &[Event], requests: &[Request]) -> Timeline {
-    let end = run.elapsed_us;
-    let mut lanes: Vec<Lane> = run
-        .nodes
-        .iter()
-        .enumerate()
-        .map(|(at, node)| Lane {
-            name: node.name.clone(),
-            bars: bars(
-                events.iter().filter_map(|it| turn(at, it)),
-                if node.manager { RUNS } else { TASKS },
-                end,
-            ),
-            thin: unanswered(at, requests),
-            marks: marks(at, events),
-            words: tasks(at, events),
-        })
-        .collect();
-    lanes.push(roots(events, end));
+/// A lane for each node, and one that shows which root signs.
+fn timeline(run: &Run) -> Timeline {
+    let mut lanes: Vec<Lane> = run.nodes.iter().map(|node| Lane::named(&node.name)).collect();
+    let (mut root, mut lines) = (Lane::named("root"), Vec::new());
+    let plain = |node: usize| if run.nodes[node].manager { RUNS } else { TASKS };
+    for &Event { at_us, ref what } in &run.seen.events {
+        match *what {
+            What::Runs { node } => lanes[node].begin(at_us, plain(node)),
+            What::Leads { node, .. } => lanes[node].begin(at_us, LEADS),
+            What::Follows { node } => lanes[node].recolour(at_us, plain(node)),
+            What::Ends { node, .. } => lanes[node].end(at_us),
+            What::Tasks { node, count } => lanes[node].words.push((at_us, count.to_string())),
+            What::HandshakeFailed { node, .. } => lanes[node].marks.push((at_us, HANDSHAKE)),
+            What::Issuer { .. } => root.begin(at_us, ROOTS[root.bars.len() % ROOTS.len()]),
+            What::AllIsWell => lines.push((at_us, WELL)),
+        }
+    }
+    for (node, lane) in lanes.iter_mut().enumerate() {
+        lane.thin = unanswered(node, &run.seen.requests);
+    }
+    lanes.push(root);
+    lines.extend(run.broken.iter().map(|it| (it.at_us, BROKEN)));
+    let lane_of = |name: &String| run.nodes.iter().position(|node| node.name == *name);
     let shade = |it: &Done| Shade {
         number: u32::try_from(it.number).unwrap_or(u32::MAX),
-        lanes: it
-            .nodes
-            .iter()
-            .filter_map(|name| run.nodes.iter().position(|node| node.name == *name))
-            .collect(),
+        lanes: it.nodes.iter().filter_map(lane_of).collect(),
         from_us: it.start_us,
-        to_us: it.end_us.min(end),
+        to_us: it.end_us,
     };
-    let well = events
-        .iter()
-        .filter(|it| it.what == What::AllIsWell)
-        .map(|it| (it.at_us, WELL));
-    let mut legend = vec![
-        (RUNS, "the node's program runs"),
-        (LEADS, "it leads"),
-        (TASKS, "a worker's program runs; the number is that of its tasks"),
-        (UNANSWERED, "thin: requests to services there are not answered"),
-        (FAULT, "a fault lasts: of these nodes, or of all"),
-        (FAULT_EDGE, "a strike, with its number in the report"),
-        (HANDSHAKE, "a handshake between nodes failed"),
-        (WELL, "all faults are taken back"),
-        (BROKEN, "a rule was broken"),
-    ];
-    let names = [
-        "root: the first one signs; the fifth, the ninth",
-        "root: the second one; the sixth, and so on",
-        "root: the third one",
-        "root: the fourth one",
-    ];
-    legend.extend(ROOTS.into_iter().zip(names));
     Timeline {
-        length_us: end,
+        length_us: run.elapsed_us,
         lanes,
-        shades: run
-            .done
-            .iter()
-            .filter(|it| it.skipped.is_none())
-            .map(shade)
-            .collect(),
-        lines: well
-            .chain(run.broken.iter().map(|it| (it.at_us, BROKEN)))
-            .collect(),
-        legend: legend
-            .into_iter()
-            .map(|(colour, words)| (colour, words.to_owned()))
-            .collect(),
+        shades: run.struck().map(shade).collect(),
+        lines,
+        legend: vec![
+            (RUNS, "the node's program runs"),
+            (LEADS, "it leads"),
+            (TASKS, "a worker's program runs; the number is that of its tasks"),
+            (UNANSWERED, "thin: requests to services there are not answered"),
+            (FAULT, "a fault lasts: of these nodes, or of all"),
+            (FAULT_EDGE, "a strike, with its number in the report"),
+            (HANDSHAKE, "a handshake between nodes failed"),
+            (WELL, "all faults are taken back"),
+            (BROKEN, "a rule was broken"),
+            (ROOTS[0], "root: the first one signs; the fifth, the ninth"),
+            (ROOTS[1], "root: the second one; the sixth, and so on"),
+            (ROOTS[2], "root: the third one"),
+            (ROOTS[3], "root: the fourth one"),
+        ],
     }
-}
-
-/// What began with a node's program.
-fn turn(at: usize, event: &Event) -> Option<(u64, Turn)> {
-    let turn = match &event.what {
-        What::Runs { node } if *node == at => Turn::Runs,
-        What::Follows { node } if *node == at => Turn::Follows,
-        What::Leads { node, .. } if *node == at => Turn::Leads,
-        What::Ends { node, .. } if *node == at => Turn::Ends,
-        _ => return None,
-    };
-    Some((event.at_us, turn))
-}
-
-fn tasks(at: usize, events: &[Event]) -> Vec<(u64, String)> {
-    let of_it = events.iter().filter_map(|it| match it.what {
-        What::Tasks { node, count } if node == at => Some((it.at_us, count.to_string())),
-        _ => None,
-    });
-    of_it.collect()
-}
-
-fn marks(at: usize, events: &[Event]) -> Vec<(u64, Colour)> {
-    let failed = |it: &&Event| matches!(it.what, What::HandshakeFailed { node, .. } if node == at);
-    events
-        .iter()
-        .filter(failed)
-        .map(|it| (it.at_us, HANDSHAKE))
-        .collect()
 }
 
 /// Spans in which requests to a node were not answered: from the first to the last of them, with no answer in between.
-fn unanswered(at: usize, requests: &[Request]) -> Vec<Bar> {
-    let mut bars: Vec<Bar> = Vec::new();
-    let mut silent = false;
-    for request in requests.iter().filter(|it| it.node == Some(at)) {
-        match bars.last_mut().filter(|_| silent && !request.answered) {
-            Some(bar) => bar.to_us = request.at_us,
-            None if !request.answered => bars.push(Bar {
-                from_us: request.at_us,
-                to_us: request.at_us,
-                colour: UNANSWERED,
-            }),
-            None => {}
-        }
-        silent = !request.answered;
-    }
-    bars
-}
-
-/// Which root signs, from when on.
-fn roots(events: &[Event], end: u64) -> Lane {
-    let named: Vec<(u64, &String)> = events
-        .iter()
-        .filter_map(|it| match &it.what {
-            What::Issuer { root } => Some((it.at_us, root)),
-            _ => None,
+fn unanswered(node: usize, requests: &[Request]) -> Vec<Bar> {
+    let to_it: Vec<&Request> = requests.iter().filter(|it| it.node == Some(node)).collect();
+    let spans = to_it.split(|it| it.answered).filter_map(|span| {
+        Some(Bar {
+            from_us: span.first()?.at_us,
+            to_us: span.last()?.at_us,
+            colour: UNANSWERED,
         })
-        .collect();
-    let bars = named.iter().enumerate().map(|(at, (from_us, _))| Bar {
-        from_us: *from_us,
-        to_us: named.get(at + 1).map_or(end, |it| it.0),
-        colour: ROOTS[at % ROOTS.len()],
     });
-    Lane {
-        name: "root".into(),
-        bars: bars.collect(),
-        ..Lane::default()
-    }
+    spans.collect()
 }
 
 #[cfg(test)]
@@ -544,13 +369,23 @@ mod tests {
 
     #[test]
     fn a_lane_shows_programs_leaders_tasks_and_silence() {
-        let events = [
+        let mut run = Run::default();
+        for name in ["worker-1", "worker-2"] {
+            run.nodes.push(Node {
+                name: name.into(),
+                manager: false,
+                address: std::net::Ipv4Addr::LOCALHOST,
+            });
+        }
+        run.seen.events = vec![
             event(0, What::Runs { node: 1 }),
             event(6, What::Tasks { node: 1, count: 2 }),
         ];
-        assert_eq!(turn(1, &events[0]), Some((0, Turn::Runs)));
-        assert_eq!((turn(0, &events[0]), turn(1, &events[1])), (None, None));
-        assert_eq!(tasks(1, &events), [(6, "2".to_owned())]);
+        let lanes = timeline(&run).lanes;
+        let bars: Vec<_> = lanes[1].bars.iter().map(|it| (it.from_us, it.colour)).collect();
+        assert_eq!(bars, [(0, TASKS)]);
+        assert_eq!(lanes[0], Lane::named("worker-1"));
+        assert_eq!(lanes[1].words, [(6, "2".to_owned())]);
         let request = |at_us, answered| Request {
             node: Some(1),
             at_us,

@@ -10,6 +10,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde::{Deserialize, Deserializer, Serialize, de};
 
+use super::Plan;
 use super::fault::{Does, Fault, Strike, TARGETS, Target, Whom};
 
 /// Bytes of a scenario's file.
@@ -35,7 +36,7 @@ fn read<'de, D: Deserializer<'de>, T>(
 }
 
 /// A time as people write it: `500ms`, `10s`, `1m 30s`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub(crate) struct Time(pub(super) Duration);
 
 impl<'de> Deserialize<'de> for Time {
@@ -101,28 +102,36 @@ impl<'de> Deserialize<'de> for Port {
     }
 }
 
-#[derive(Debug, Deserialize)]
+/// What runs in a cluster, what is done to it, and what is expected then. It is read from a file, or drawn from a plan.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
-    name: String,
+pub struct Scenario {
+    pub(super) name: String,
+    /// The size of the cluster, where one is made for it.
     #[serde(default)]
-    cluster: Nodes,
+    pub(crate) cluster: Nodes,
+    /// What is left to chance is drawn from this.
     #[serde(default)]
-    seed: u64,
-    length: Time,
+    pub(super) seed: u64,
+    pub(super) length: Time,
     #[serde(default)]
-    services: Vec<Service>,
+    pub(super) services: Vec<Service>,
+    /// Faults as the file has them; `strikes` follows from these.
     #[serde(default)]
     faults: Vec<FaultEntry>,
+    /// What is done, in order.
+    #[serde(skip)]
+    pub(crate) strikes: Vec<Strike>,
     #[serde(default)]
-    expect: Expect,
+    pub(super) expect: Expect,
 }
 
-#[derive(Debug, Deserialize)]
+/// How many nodes a cluster has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Nodes {
-    managers: u8,
-    workers: u8,
+pub(crate) struct Nodes {
+    pub(crate) managers: u8,
+    pub(crate) workers: u8,
 }
 
 impl Default for Nodes {
@@ -185,7 +194,7 @@ fn http() -> Port {
 
 impl Service {
     /// The web server that comes with this program, with a secret.
-    pub(crate) fn probe(name: &str) -> Self {
+    fn probe(name: &str) -> Self {
         Self {
             name: name.to_owned(),
             image: Image::Probe,
@@ -242,11 +251,10 @@ impl TryFrom<ImageWords> for Image {
     }
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct FaultEntry {
     fault: Fault,
-    #[serde(default)]
     target: Option<Target>,
     at: Option<Time>,
     every: Option<Time>,
@@ -268,44 +276,46 @@ pub(crate) struct Expect {
     pub(super) restarts: Option<u64>,
 }
 
-/// A scenario: all in it was checked.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Scenario {
-    pub(crate) name: String,
-    /// Managers and workers of the cluster that it is for, where one is made.
-    pub(crate) nodes: (u8, u8),
-    /// What is left to chance is drawn from this.
-    pub(crate) seed: u64,
-    pub(crate) length: Duration,
-    /// What runs in the cluster.
-    pub(crate) services: Vec<Service>,
-    /// What is done to it, in order.
-    pub(crate) strikes: Vec<Strike>,
-    pub(crate) expect: Expect,
-}
-
 impl Scenario {
+    /// The scenario of a plan: its strikes, a published web server, and a service whose secret only the first worker may have.
+    pub(crate) fn drawn(plan: Plan, seed: u64, length: Duration) -> Self {
+        let mut vault = Service::probe("vault");
+        (vault.replicas, vault.publish, vault.pinned) = (1, None, true);
+        Self {
+            name: plan.to_string(),
+            seed,
+            length: Time(length),
+            services: vec![Service::probe("web"), vault],
+            strikes: plan.strikes(seed, length),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn service_names(&self) -> Vec<String> {
+        self.services.iter().map(|it| it.name.clone()).collect()
+    }
+
+    /// How many tasks run when all is well.
+    pub(super) fn replicas(&self) -> usize {
+        self.services.iter().map(|it| it.replicas as usize).sum()
+    }
+
     /// Reads a file; paths in it are from its own folder.
     pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
-        let unreadable = || format!("could not read {}", path.display());
+        let shown = path.display();
+        let unreadable = || format!("could not read {shown}");
         let length = std::fs::metadata(path).with_context(unreadable)?.len();
-        anyhow::ensure!(
-            length <= FILE_BYTES,
-            "{} has more than {FILE_BYTES} bytes",
-            path.display()
-        );
-        let text = std::fs::read_to_string(path).with_context(unreadable)?;
-        let scenario = Self::parse(&text, path)?;
+        anyhow::ensure!(length <= FILE_BYTES, "{shown} has more than {FILE_BYTES} bytes");
+        let scenario = Self::parse(&std::fs::read_to_string(path).with_context(unreadable)?, path)?;
         let missing = |it: &Service| match &it.image {
-            Image::Archive(image) | Image::Program(image) if !image.exists() => Some(format!(
-                "services: the image of {}: no {}",
-                it.name,
-                image.display()
-            )),
+            Image::Archive(image) | Image::Program(image) if !image.exists() => {
+                let (name, image) = (&it.name, image.display());
+                Some(format!("services: the image of {name}: no {image}"))
+            }
             _ => None,
         };
         let mistakes: Vec<String> = scenario.services.iter().filter_map(missing).collect();
-        anyhow::ensure!(mistakes.is_empty(), "{}: {}", path.display(), mistakes.join("; "));
+        anyhow::ensure!(mistakes.is_empty(), "{shown}: {}", mistakes.join("; "));
         Ok(scenario)
     }
 
@@ -314,7 +324,7 @@ impl Scenario {
     /// # Errors
     /// It is no YAML, has keys or values that are not known, or says what cannot be: all that is wrong is named.
     pub fn parse(text: &str, path: &Path) -> anyhow::Result<Self> {
-        let file: Result<File, _> = serde_saphyr::from_str(text);
+        let file: Result<Self, _> = serde_saphyr::from_str(text);
         let mut file = file.map_err(|error| anyhow::anyhow!("{}: {error}", path.display()))?;
         let mistakes = mistakes(&file);
         anyhow::ensure!(mistakes.is_empty(), "{}: {}", path.display(), mistakes.join("; "));
@@ -324,19 +334,12 @@ impl Scenario {
                 *image = folder.join(&*image);
             }
         }
-        Ok(Self {
-            strikes: strikes(&file),
-            name: file.name,
-            nodes: (file.cluster.managers, file.cluster.workers),
-            seed: file.seed,
-            length: file.length.0,
-            services: file.services,
-            expect: file.expect,
-        })
+        file.strikes = strikes(&file);
+        Ok(file)
     }
 }
 
-fn mistakes(file: &File) -> Vec<String> {
+fn mistakes(file: &Scenario) -> Vec<String> {
     let mut all = Vec::new();
     let length = file.length.0;
     if length < Duration::from_secs(1) || length > LENGTH {
@@ -371,32 +374,25 @@ fn mistakes_of_services(services: &[Service]) -> Vec<String> {
     let mut all = Vec::new();
     let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
     for one in services {
-        if !names.insert(&one.name) {
-            all.push(format!("services: two are called {}", one.name));
+        let name = &one.name;
+        let mut wrong = |what: String| all.push(format!("services: {what}"));
+        if !names.insert(name) {
+            wrong(format!("two are called {name}"));
         }
-        if one.name.starts_with("chaos-") {
-            all.push(format!(
-                "services: {} begins with chaos-, as what this program makes itself",
-                one.name
-            ));
+        if name.starts_with("chaos-") {
+            wrong(format!("{name} begins with chaos-, which this program reserves"));
         }
         if one.publish.is_some_and(|port| !ports.insert(port)) {
-            all.push(format!(
-                "services: {} publishes a port that another one has",
-                one.name
-            ));
+            wrong(format!("{name} publishes a port that another one has"));
         }
         if one.replicas == 0 || one.replicas > REPLICAS {
-            all.push(format!("services: {} has 1 to {REPLICAS} replicas", one.name));
+            wrong(format!("{name} has 1 to {REPLICAS} replicas"));
         }
         if !one.path.starts_with('/') || one.path.contains(char::is_whitespace) {
-            all.push(format!("services: path of {} is one like /health", one.name));
+            wrong(format!("path of {name} is one like /health"));
         }
         if one.environment.iter().any(|it| !it.contains('=')) {
-            all.push(format!(
-                "services: environment of {} is a list of NAME=value",
-                one.name
-            ));
+            wrong(format!("environment of {name} is a list of NAME=value"));
         }
     }
     all
@@ -424,7 +420,7 @@ fn mistakes_of_fault(one: &FaultEntry, length: Duration) -> Vec<String> {
         (Some(lasts), false) if lasts.0 > length => wrong("it lasts longer than the scenario"),
         _ => {}
     }
-    match (&one.target, one.fault.0.whom) {
+    match (&one.target, one.fault.whom) {
         (Some(_), Whom::All) => wrong("it is of the whole cluster, so it has no target"),
         (None, Whom::All) => {}
         (None, _) => wrong(&format!("it has a target: {TARGETS}")),
@@ -434,38 +430,27 @@ fn mistakes_of_fault(one: &FaultEntry, length: Duration) -> Vec<String> {
         (Some(Target::AllManagers), _) if one.fault.is_of_network() => {
             wrong("a fault of the network has one node as its target");
         }
-        (Some(Target::AllManagers), _) if matches!(one.fault.0.does, Does::LosesStore) => {
+        (Some(Target::AllManagers), _) if matches!(one.fault.does, Does::LosesStore) => {
             wrong("no cluster comes back from the loss of every store: it has one manager as its target");
         }
         (Some(_), _) => {}
     }
-    let often = one
-        .every
-        .map_or(1, |every| length.as_nanos() / every.0.as_nanos().max(1));
-    if often > STRIKES as u128 {
+    let often = |every: Time| length.as_nanos() / every.0.as_nanos().max(1);
+    if one.every.is_some_and(|every| often(every) > STRIKES as u128) {
         wrong("it comes too often");
     }
     all
 }
 
-fn strikes(file: &File) -> Vec<Strike> {
+fn strikes(file: &Scenario) -> Vec<Strike> {
     let mut random = SmallRng::seed_from_u64(file.seed);
     let length = file.length.0;
     let mut all = Vec::new();
     for one in &file.faults {
         let lasts = one.lasts.map_or(Duration::ZERO, |it| it.0);
-        let mut times = Vec::new();
-        if let Some(at) = one.at {
-            times.push(at.0);
-        }
-        if let Some(every) = one.every {
-            let mut at = one.from.unwrap_or(every).0;
-            while at < length {
-                times.push(at);
-                at += every.0;
-            }
-        }
-        for at in times {
+        let first = one.at.or(one.from).or(one.every).map(|it| it.0);
+        let times = std::iter::successors(first, |at| at.checked_add(one.every?.0));
+        for at in times.take_while(|at| *at < length) {
             if one.probability.is_none_or(|it| random.random_bool(it.0)) {
                 all.push(Strike {
                     at,
@@ -510,10 +495,8 @@ expect: {answered: 99.5%, recovery: 2s, restarts: 0}
     #[test]
     fn a_whole_scenario_is_what_it_says() {
         let scenario = parse(WHOLE).expect("sound");
-        assert_eq!(
-            (scenario.nodes, scenario.length),
-            ((5, 3), Duration::from_secs(60))
-        );
+        assert_eq!((scenario.cluster.managers, scenario.cluster.workers), (5, 3));
+        assert_eq!(scenario.length.0, Duration::from_secs(60));
         assert_eq!(
             scenario.services[1].image,
             Image::Archive("folder/own.tar".into())

@@ -1,15 +1,16 @@
 //! Looks at the cluster while it is broken: who leads, which root signs, which tasks run, what its processes take.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_lab::client::Managers;
-use bulkhead_lab::status;
+use bulkhead_lab::{status, system};
 use bulkhead_proto::wire::{ClusterStatus, Listed, Task};
+use data_encoding::HEXLOWER;
 use tokio::time::sleep;
 
-use super::cluster::Node;
-use super::record::{Record, Run, Sample, Seen, What};
+use super::record::{Event, Record, Sample, Seen, TaskRun, What};
 use crate::settled::{runs, tasks_of};
 
 /// Between two looks at one manager.
@@ -18,38 +19,28 @@ const LOOK: Duration = Duration::from_millis(150);
 const SILENT_US: u64 = 2_000_000;
 
 /// Looks at a manager until it is dropped, and has the operator follow the roots.
-pub(super) async fn manager(at: usize, mut managers: Managers, nodes: Arc<Vec<Node>>, record: Arc<Record>) {
+pub(super) async fn manager(at: usize, mut managers: Managers, record: Arc<Record>) {
     let mut led = None;
     let (operator, endpoint) = (managers.operator().clone(), managers.endpoint(at).to_owned());
     while let Ok(mut control) = managers.control(at) {
-        let leads = match status(&mut control).await {
-            Ok(status) => {
-                let leads = note(&status, &nodes, at, &record);
-                record.seen().answered_us = record.now_us();
-                // What fails now is tried at the next look.
-                let _followed = operator.follow(&endpoint, &status).await;
-                leads
-            }
-            Err(_) => {
-                // Where nobody answers, it may be this operator whose certificate is of a root that was dropped.
-                let silent = record.now_us().saturating_sub(record.seen().answered_us);
-                if silent > SILENT_US {
-                    let _back = operator.come_back(&endpoint).await; // or at the next look
-                }
-                None
-            }
-        };
+        let mut leads = None;
+        if let Ok(status) = status(&mut control).await {
+            leads = note(&status, at, &record);
+            // What fails now is tried at the next look.
+            let _followed = operator.follow(&endpoint, &status).await;
+        } else if record.now_us().saturating_sub(record.seen().answered_us) > SILENT_US {
+            // Where nobody answers, it may be this operator whose certificate is of a root that was dropped.
+            let _back = operator.come_back(&endpoint).await; // or at the next look
+        }
         if leads != led {
             record.event(match leads {
                 Some(term) => What::Leads { node: at, term },
                 None => What::Follows { node: at },
             });
-            let mut seen = record.seen();
+            let leader = &mut record.seen().leader;
             match leads {
-                Some(term) if seen.leader.is_none_or(|(_, known)| known <= term) => {
-                    seen.leader = Some((at, term))
-                }
-                None if seen.leader.is_some_and(|(known, _)| known == at) => seen.leader = None,
+                Some(term) if leader.is_none_or(|(_, known)| known <= term) => *leader = Some((at, term)),
+                None if leader.is_some_and(|(known, _)| known == at) => *leader = None,
                 _ => {}
             }
             led = leads;
@@ -59,180 +50,84 @@ pub(super) async fn manager(at: usize, mut managers: Managers, nodes: Arc<Vec<No
 }
 
 /// Keeps what a manager says; its term, if it says that it leads.
-fn note(status: &ClusterStatus, nodes: &[Node], at: usize, record: &Record) -> Option<u64> {
-    let mut seen = record.seen();
+fn note(status: &ClusterStatus, at: usize, record: &Record) -> Option<u64> {
+    let (mut seen, at_us) = (record.seen(), record.now_us());
+    seen.answered_us = at_us;
     if status.leader_member != 0 {
-        seen.leaders
-            .entry(status.term)
-            .or_default()
-            .insert(status.leader_member);
+        let leaders = seen.leaders.entry(status.term).or_default();
+        leaders.insert(status.leader_member);
     }
     if let Some(head) = &status.audit {
-        seen.audit
-            .entry(head.sequence)
-            .or_default()
-            .insert(head.hash.clone());
+        let hashes = seen.audit.entry(head.sequence).or_default();
+        hashes.insert(head.hash.clone());
     }
     if status.stale {
         return None;
     }
-    let root: String = status
-        .issuer
-        .iter()
-        .take(6)
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
-    let known = issuer(&seen);
-    if !root.is_empty() && known != Some(root.as_str()) {
-        // A manager that was away may name the one before for a moment: it was seen already.
-        let before =
-            |it: &super::record::Event| matches!(&it.what, What::Issuer { root: its } if *its == root);
-        if !seen.events.iter().any(before) {
-            let at_us = record.now_us();
-            seen.events.push(super::record::Event {
-                at_us,
-                what: What::Issuer { root },
-            });
-        }
+    let root = HEXLOWER.encode(&status.issuer[..status.issuer.len().min(6)]);
+    let what = What::Issuer { root };
+    // Each root is noted once: a manager that was away may name the one before for a moment.
+    if !status.issuer.is_empty() && seen.events.iter().all(|it| it.what != what) {
+        seen.events.push(Event { at_us, what });
     }
-    let own = status
-        .members
-        .iter()
-        .find(|member| member.node_id == status.node_id)?;
-    (own.leader && own.name == nodes[at].name).then_some(status.term)
-}
-
-fn issuer(seen: &Seen) -> Option<&str> {
-    seen.events.iter().rev().find_map(|it| match &it.what {
-        What::Issuer { root } => Some(root.as_str()),
-        _ => None,
-    })
+    let own = status.members.iter().find(|it| it.node_id == status.node_id)?;
+    (own.leader && own.name == record.nodes[at].name).then_some(status.term)
 }
 
 /// Looks at the tasks until it is dropped, at whichever manager answers.
-pub(super) async fn tasks(
-    mut managers: Managers,
-    services: Vec<String>,
-    nodes: Arc<Vec<Node>>,
-    record: Arc<Record>,
-) {
-    let mut counts = vec![0; nodes.len()];
+pub(super) async fn tasks(mut managers: Managers, services: Vec<String>, record: Arc<Record>) {
+    let node_of = |task: &Listed| record.nodes.iter().position(|node| node.name == task.node_name);
+    let mut counts = vec![0; record.nodes.len()];
     for turn in 0.. {
         let Ok(mut control) = managers.control(turn % managers.count()) else {
             return;
         };
         if let Some(mut tasks) = tasks_of(&mut control, &services).await {
             tasks.retain(runs);
-            let now = record.now_us();
-            let mut next = vec![0; nodes.len()];
-            for task in &tasks {
-                if let Some(node) = nodes.iter().position(|node| node.name == task.node_name) {
-                    next[node] += 1;
+            keep(&mut record.seen(), &tasks, record.now_us());
+            for service in &services {
+                let of_it = tasks.iter().filter(|it| it.service_name == *service);
+                let places: BTreeSet<usize> = of_it.filter_map(node_of).collect();
+                let places = Vec::from_iter(places);
+                record.seen().places.insert(service.clone(), places);
+            }
+            for (node, before) in counts.iter_mut().enumerate() {
+                let count = tasks.iter().filter(|it| node_of(it) == Some(node)).count();
+                if std::mem::replace(before, count) != count {
+                    record.event(What::Tasks { node, count });
                 }
             }
-            {
-                let mut seen = record.seen();
-                keep(&mut seen, &tasks, now);
-                seen.places = services
-                    .iter()
-                    .map(|service| (service.clone(), places(service, &tasks, &nodes)))
-                    .collect();
-            }
-            for (node, count) in next
-                .iter()
-                .enumerate()
-                .filter(|(node, count)| **count != counts[*node])
-            {
-                record.event(What::Tasks { node, count: *count });
-            }
-            counts = next;
         }
         sleep(2 * LOOK).await;
     }
 }
 
-/// The nodes on which a service has tasks.
-fn places(service: &str, tasks: &[Listed], nodes: &[Node]) -> Vec<usize> {
-    let of_it = tasks.iter().filter(|it| it.service_name == service);
-    let mut found: Vec<usize> = of_it
-        .filter_map(|it| nodes.iter().position(|node| node.name == it.node_name))
-        .collect();
-    found.sort_unstable();
-    found.dedup();
-    found
-}
-
+/// Notes that these tasks run now, and that all others are gone.
 fn keep(seen: &mut Seen, tasks: &[Listed], now: u64) {
-    for summary in tasks {
-        let Some(task) = summary.of::<Task>() else {
-            continue;
-        };
-        let run = seen.runs.entry(task.id.clone()).or_insert_with(|| Run {
-            service: summary.service_name.clone(),
-            node: summary.node_name.clone(),
-            from_us: now,
+    for (listed, task) in tasks.iter().filter_map(|it| Some((it, it.of::<Task>()?))) {
+        let run = TaskRun {
+            service: listed.service_name.clone(),
+            node: listed.node_name.clone(),
             seen_us: now,
             gone_us: None,
-        });
-        run.seen_us = now;
-        run.gone_us = None;
+        };
+        seen.runs.insert(task.id.clone(), run);
     }
     for run in seen.runs.values_mut().filter(|run| run.seen_us < now) {
         run.gone_us.get_or_insert(now);
     }
 }
 
-/// What a process takes now.
+/// What these processes take together now; those that ended count nothing.
 pub(super) fn sample(pids: &[u32], at_us: u64) -> Option<Sample> {
-    let mut sum = Sample {
+    let sum = |of: fn(u32) -> Option<u64>| pids.iter().copied().filter_map(of).sum();
+    let sample = Sample {
         at_us,
-        resident_kib: 0,
-        descriptors: 0,
-        threads: 0,
+        resident_kib: sum(|pid| system::status_field(pid, "VmRSS:")),
+        descriptors: sum(|pid| system::open_descriptors(pid).ok()),
+        threads: sum(|pid| system::status_field(pid, "Threads:")),
     };
-    for pid in pids {
-        let Ok(text) = std::fs::read_to_string(format!("/proc/{pid}/status")) else {
-            continue; // it ended just now
-        };
-        let field = |name: &str| -> u64 {
-            let line = text.lines().find_map(|line| line.strip_prefix(name));
-            line.and_then(|rest| rest.split_whitespace().next()?.parse().ok())
-                .unwrap_or_default()
-        };
-        sum.resident_kib += field("VmRSS:");
-        sum.threads += field("Threads:");
-        sum.descriptors += std::fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, |it| it.count() as u64);
-    }
-    (sum.resident_kib > 0).then_some(sum)
-}
-
-/// The lines of a log that are errors, or said before or after it was one, up to so many bytes.
-pub(super) fn errors(log: &str, most: usize) -> String {
-    let ordinary = [" INFO ", " WARN ", " DEBUG ", " TRACE "];
-    let mut errors = String::new();
-    for line in log.lines() {
-        let level: String = line.chars().skip_while(|it| *it != ' ').take(8).collect();
-        let is_ordinary = ordinary.iter().any(|it| level.contains(it));
-        if !is_ordinary && errors.len() + line.len() < most {
-            errors.push_str(line);
-            errors.push('\n');
-        }
-    }
-    errors
-}
-
-/// Handshakes that a node refused, or was refused, for a certificate's sake: when, and who was at the other end.
-pub(super) fn refused(log: &str) -> Vec<(jiff::Timestamp, String)> {
-    let of_line = |line: &str| {
-        let rest = line.split_once("handshake refused address=")?.1;
-        let certificate = ["UnknownCA", "UnknownIssuer", "certificate"]
-            .iter()
-            .any(|it| rest.contains(it));
-        let at = line.split(' ').next()?.parse().ok()?;
-        let address = rest.split(' ').next()?.rsplit_once(':')?.0;
-        certificate.then(|| (at, address.to_owned()))
-    };
-    log.lines().filter_map(of_line).collect()
+    (sample.resident_kib > 0).then_some(sample)
 }
 
 #[cfg(test)]
@@ -260,36 +155,9 @@ mod tests {
         keep(&mut seen, &[summary(2)], 20);
         keep(&mut seen, &[summary(2)], 30);
         let one = &seen.runs[&vec![1; 16]];
-        assert_eq!((one.from_us, one.seen_us, one.gone_us), (10, 10, Some(20)));
+        assert_eq!((one.seen_us, one.gone_us), (10, Some(20)));
         let other = &seen.runs[&vec![2; 16]];
-        assert_eq!((other.from_us, other.seen_us, other.gone_us), (10, 30, None));
-    }
-
-    #[test]
-    fn errors_are_told_from_what_is_ordinary() {
-        let log = "2026-11-29T02:47:16.8Z  INFO audit: an ERROR that is none\n\
-                   2026-11-29T02:47:17.8Z ERROR raft: it stopped\n\
-                   2026-11-29T02:47:18.8Z  WARN raft: late\n\
-                   bulkhead-manager: the replica stopped\n";
-        let wanted = "2026-11-29T02:47:17.8Z ERROR raft: it stopped\nbulkhead-manager: the replica stopped\n";
-        assert_eq!(errors(log, 1_000), wanted);
-        assert_eq!(
-            errors(log, 60),
-            wanted.lines().next().unwrap_or_default().to_owned() + "\n"
-        );
-    }
-
-    #[test]
-    fn a_refused_handshake_is_read_off_a_log() {
-        let log = "2026-11-29T02:47:16.8Z  INFO audit: handshake refused address=10.77.0.6:41030 error=received fatal alert: UnknownCA\n\
-                   2026-11-29T02:47:17.8Z  INFO audit: handshake refused address=10.77.0.6:41030 error=connection reset\n\
-                   2026-11-29T02:47:18.8Z  INFO other: UnknownCA\n";
-        let found = refused(log);
-        assert_eq!(found.len(), 1);
-        assert_eq!(
-            (found[0].0.to_string().as_str(), found[0].1.as_str()),
-            ("2026-11-29T02:47:16.8Z", "10.77.0.6")
-        );
+        assert_eq!((other.seen_us, other.gone_us), (30, None));
     }
 
     #[test]

@@ -8,14 +8,16 @@ pub(crate) mod timeline;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, Read as _};
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
 use spans::{Span, spans};
+use timeline::Timeline;
 
 use crate::counts::{Counts, Tried};
 use crate::rules::{CORE, Rule, Violation, WIRE};
@@ -23,27 +25,32 @@ use crate::sim::record::{Event, Report};
 use crate::sim::{Level, Plan};
 
 /// The format of `report.json`. It rises when a field changes its meaning or goes; new fields may come without.
-pub(crate) const SCHEMA: u32 = 1;
+const SCHEMA: u32 = 1;
 
 /// How a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Verdict {
     /// Every rule held, and enough was tried.
-    Pass,
+    Pass = 0,
     /// A rule was broken.
-    Violation,
+    Violation = 1,
     /// Every rule held, but too little was tried for that to mean much.
-    Coverage,
+    Coverage = 2,
 }
 
 impl Verdict {
     /// The program's exit code.
     pub(crate) fn exit_code(self) -> u8 {
+        self as u8
+    }
+
+    /// The verdict in words.
+    pub(crate) fn says(self) -> &'static str {
         match self {
-            Self::Pass => 0,
-            Self::Violation => 1,
-            Self::Coverage => 2,
+            Self::Pass => "pass: every rule held",
+            Self::Violation => "violation: a rule was broken",
+            Self::Coverage => "coverage not reached: every rule held, but too little was tried",
         }
     }
 }
@@ -85,26 +92,51 @@ impl Judged {
     }
 }
 
-/// How runs ended, by their rules and by what was tried.
-pub(crate) fn verdict(broken: bool, coverage: &[Covered]) -> Verdict {
-    let too_little = coverage.iter().any(|it| it.count < it.least);
-    match (broken, too_little) {
-        (true, _) => Verdict::Violation,
-        (false, true) => Verdict::Coverage,
-        (false, false) => Verdict::Pass,
+/// What every report begins with.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Head {
+    schema: u32,
+    pub(crate) level: &'static str,
+    pub(crate) program: Program,
+    pub(crate) verdict: Verdict,
+}
+
+impl Head {
+    /// The verdict follows from whether a rule was broken, and from what was tried.
+    ///
+    /// # Errors
+    /// Where this program's own file cannot be read.
+    pub(crate) fn new(level: &'static str, broken: bool, coverage: &[Covered]) -> io::Result<Self> {
+        let mut hash = Sha256::new();
+        io::copy(&mut fs::File::open("/proc/self/exe")?, &mut hash)?;
+        Ok(Self {
+            schema: SCHEMA,
+            level,
+            program: Program {
+                version: env!("CARGO_PKG_VERSION"),
+                commit: env!("BULKHEAD_COMMIT"),
+                sha256: HEXLOWER.encode(&hash.finalize()),
+            },
+            verdict: match (broken, coverage.iter().any(|it| it.count < it.least)) {
+                (true, _) => Verdict::Violation,
+                (false, true) => Verdict::Coverage,
+                (false, false) => Verdict::Pass,
+            },
+        })
     }
 }
 
-/// Writes the files of a report; those of one before are replaced.
+/// Writes the files of a report, whose page has these paragraphs; those of one before are replaced.
 pub(crate) fn write(
     folder: &Path,
     json: &impl Serialize,
-    markdown: &str,
-    picture: &picture::Picture,
+    page: &[String],
+    timeline: &Timeline,
 ) -> io::Result<()> {
+    let picture = timeline.draw();
     fs::create_dir_all(folder)?;
     fs::write(folder.join("report.json"), serde_json::to_vec_pretty(json)?)?;
-    fs::write(folder.join("report.md"), markdown)?;
+    fs::write(folder.join("report.md"), page.join("\n\n") + "\n")?;
     fs::write(folder.join("timeline.svg"), picture.svg())?;
     fs::write(folder.join("timeline.png"), picture.png()?)
 }
@@ -129,39 +161,10 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    /// This one.
-    ///
-    /// # Errors
-    /// Where its own file cannot be read.
-    pub(crate) fn this() -> io::Result<Self> {
-        let mut file = fs::File::open("/proc/self/exe")?;
-        let (mut hash, mut buffer) = (Sha256::new(), vec![0; 1 << 20]);
-        loop {
-            let read = file.read(&mut buffer)?;
-            if read == 0 {
-                break;
-            }
-            hash.update(&buffer[..read]);
-        }
-        Ok(Self {
-            version: env!("CARGO_PKG_VERSION"),
-            commit: env!("BULKHEAD_COMMIT"),
-            sha256: hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect(),
-        })
-    }
-}
-
-impl std::fmt::Display for Program {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self {
-            version,
-            commit,
-            sha256,
-        } = self;
-        write!(
-            f,
-            "Program: version {version}, commit {commit}, SHA-256 {sha256}."
-        )
+    /// The program in a sentence.
+    pub(crate) fn says(&self) -> String {
+        let (version, commit, sha256) = (self.version, self.commit, &self.sha256);
+        format!("Program: version {version}, commit {commit}, SHA-256 {sha256}.")
     }
 }
 
@@ -232,26 +235,13 @@ impl Shown {
             replay,
         }
     }
-
-    fn picture(&self) -> picture::Picture {
-        timeline::of_simulation(
-            self.plan.members,
-            self.elapsed_us,
-            &self.events,
-            &self.faults,
-            &self.violations,
-        )
-        .draw()
-    }
 }
 
 /// A report.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Document {
-    schema: u32,
-    level: &'static str,
-    program: Program,
-    verdict: Verdict,
+    #[serde(flatten)]
+    head: Head,
     seeds: Seeds,
     rules: Vec<Judged>,
     counts: Counts,
@@ -273,10 +263,7 @@ impl Document {
             Level::Wire => ("whole programs in simulation", WIRE),
         };
         Ok(Self {
-            schema: SCHEMA,
-            level,
-            program: Program::this()?,
-            verdict: verdict(!seeds.failed.is_empty(), &coverage),
+            head: Head::new(level, !seeds.failed.is_empty(), &coverage)?,
             rules: Rule::of(place).map(|rule| judge(rule, &counts, broken)).collect(),
             seeds,
             counts,
@@ -287,7 +274,7 @@ impl Document {
 
     /// How the runs ended.
     pub(crate) fn verdict(&self) -> Verdict {
-        self.verdict
+        self.head.verdict
     }
 
     /// Writes the folder; files of a report before are replaced.
@@ -295,7 +282,8 @@ impl Document {
     /// # Errors
     /// Where the folder or a file cannot be written.
     pub(crate) fn write(&self, folder: &Path) -> io::Result<()> {
-        write(folder, self, &markdown::page(self), &self.shown.picture())
+        let timeline = timeline::of_simulation(&self.shown);
+        write(folder, self, &markdown::page(self), &timeline)
     }
 }
 
@@ -315,12 +303,9 @@ fn judge(rule: Rule, counts: &Counts, broken: &[(u64, Violation)]) -> Judged {
         Rule::PlacedWhereItMay => counts[Tried::Placed] > 0,
         _ => true,
     };
-    let evidence: Vec<String> = broken
-        .iter()
-        .filter(|(_, violation)| violation.rule == rule)
-        .map(|(seed, violation)| format!("seed {seed}, {} us: {}", violation.at_us, violation.evidence))
-        .collect();
-    Judged::new(rule, tried, evidence)
+    let of_it = broken.iter().filter(|(_, it)| it.rule == rule);
+    let evidence = of_it.map(|(seed, it)| format!("seed {seed}, {} us: {}", it.at_us, it.evidence));
+    Judged::new(rule, tried, evidence.collect())
 }
 
 /// Where in sorted figures the smallest one is that so many in a hundred do not exceed.

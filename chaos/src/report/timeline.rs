@@ -1,10 +1,10 @@
 //! One picture of a run: a lane for each node with its program and its leadership, faults behind them, broken rules on
 //! top.
 
+use super::Shown;
 use super::picture::{Colour, LETTER, Picture};
 use super::spans::Span;
-use crate::rules::Violation;
-use crate::sim::record::{Event, What};
+use crate::sim::record::What;
 
 const WIDTH: u32 = 1_200;
 const RIGHT: u32 = 10;
@@ -18,8 +18,10 @@ const LEGEND_ROW: u32 = 18;
 const ROWS: u32 = 3;
 /// More lanes are not to be told apart.
 const LANES: usize = 64;
+/// The end of a bar that still lasts; it is drawn to the end of the run.
+const OPEN: u64 = u64::MAX;
 
-pub(crate) const INK: Colour = [40, 40, 40];
+const INK: Colour = [40, 40, 40];
 pub(crate) const RUNS: Colour = [150, 180, 205];
 pub(crate) const LEADS: Colour = [25, 90, 160];
 pub(crate) const FAULT: Colour = [253, 235, 208];
@@ -49,6 +51,41 @@ pub(crate) struct Lane {
     pub(crate) words: Vec<(u64, String)>,
 }
 
+impl Lane {
+    /// A lane in which nothing has happened yet.
+    pub(crate) fn named(name: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            ..Self::default()
+        }
+    }
+
+    /// Begins a bar, which lasts until the next one or [`Lane::end`].
+    pub(crate) fn begin(&mut self, from_us: u64, colour: Colour) {
+        self.end(from_us);
+        let to_us = OPEN;
+        self.bars.push(Bar {
+            from_us,
+            to_us,
+            colour,
+        });
+    }
+
+    /// Ends the bar that lasts, if there is one.
+    pub(crate) fn end(&mut self, at_us: u64) {
+        if let Some(bar) = self.bars.last_mut() {
+            bar.to_us = bar.to_us.min(at_us);
+        }
+    }
+
+    /// Goes on in another colour, if a bar lasts: a program that has ended does not run again by leading no more.
+    pub(crate) fn recolour(&mut self, at_us: u64, colour: Colour) {
+        if self.bars.last().is_some_and(|bar| bar.to_us == OPEN) {
+            self.begin(at_us, colour);
+        }
+    }
+}
+
 /// A fault: in these lanes, or in all.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Shade {
@@ -67,15 +104,19 @@ pub(crate) struct Timeline {
     /// Lines through all lanes.
     pub(crate) lines: Vec<(u64, Colour)>,
     /// What each colour means.
-    pub(crate) legend: Vec<(Colour, String)>,
+    pub(crate) legend: Vec<(Colour, &'static str)>,
 }
 
 impl Timeline {
     /// The picture.
     pub(crate) fn draw(&self) -> Picture {
         let lanes = &self.lanes[..self.lanes.len().min(LANES)];
-        let longest = lanes.iter().map(|lane| lane.name.len()).max().unwrap_or_default();
-        let left = 16 + u32::try_from(longest).unwrap_or(0) * LETTER.0;
+        let left = 16
+            + lanes
+                .iter()
+                .map(|lane| width(&lane.name))
+                .max()
+                .unwrap_or_default();
         let count = u32::try_from(lanes.len()).unwrap_or(0);
         let labels = TOP + count * LANE + 4;
         let legend_rows = u32::try_from(self.legend.len().div_ceil(2)).unwrap_or(0);
@@ -86,6 +127,8 @@ impl Timeline {
             left + u32::try_from(along).unwrap_or(0)
         };
         let y = |lane: usize| TOP + u32::try_from(lane).unwrap_or(0) * LANE;
+        // Words begin right of their moment, as far as the picture has room.
+        let beside = |at_us: u64, words: &str| (x(at_us) + 2).min(WIDTH.saturating_sub(width(words)));
         for shade in &self.shades {
             let (from, to) = (x(shade.from_us), x(shade.to_us));
             if shade.lanes.is_empty() {
@@ -97,11 +140,9 @@ impl Timeline {
         }
         let seconds = self.length_us / 1_000_000;
         for second in (0..=seconds).filter(|second| second % (1 + seconds / 12) == 0) {
-            let at = x(second * 1_000_000);
-            picture.fill((at, TOP), (1, count * LANE), GRID);
-            let label = format!("{second} s");
-            let wide = u32::try_from(label.len()).unwrap_or(0) * LETTER.0;
-            picture.words(((at + 2).min(WIDTH - wide), TOP - LETTER.1 - 2), &label, INK);
+            let (at_us, label) = (second * 1_000_000, format!("{second} s"));
+            picture.fill((x(at_us), TOP), (1, count * LANE), GRID);
+            picture.words((beside(at_us, &label), TOP - LETTER.1 - 2), &label, INK);
         }
         for shade in &self.shades {
             let from = x(shade.from_us);
@@ -115,27 +156,19 @@ impl Timeline {
             for (bars, top, height) in [(&lane.bars, top, BAR), (&lane.thin, top + BAR + 1, THIN)] {
                 for bar in bars {
                     let (from, to) = (x(bar.from_us), x(bar.to_us));
-                    picture.fill((from, top), (to.saturating_sub(from).max(1), height), bar.colour);
+                    picture.fill((from, top), (to.saturating_sub(from), height), bar.colour);
                 }
             }
             for (moment, words) in &lane.words {
-                let wide = u32::try_from(words.len()).unwrap_or(0) * LETTER.0;
-                picture.words(
-                    ((x(*moment) + 2).min(WIDTH.saturating_sub(wide)), top),
-                    words,
-                    INK,
-                );
+                picture.words((beside(*moment, words), top), words, INK);
             }
             for (moment, colour) in &lane.marks {
                 picture.fill((x(*moment).saturating_sub(1), y(at)), (3, LANE), *colour);
             }
         }
         for (at_us, colour) in &self.lines {
-            picture.fill(
-                (x(*at_us).saturating_sub(1), TOP - 6),
-                (3, count * LANE + 10),
-                *colour,
-            );
+            let corner = (x(*at_us).saturating_sub(1), TOP - 6);
+            picture.fill(corner, (3, count * LANE + 10), *colour);
         }
         for (at, (colour, words)) in (0_u32..).zip(&self.legend) {
             let (column, row) = (at % 2, at / 2);
@@ -147,25 +180,25 @@ impl Timeline {
     }
 }
 
+/// Pixels that these words take.
+fn width(words: &str) -> u32 {
+    u32::try_from(words.len()).unwrap_or(0) * LETTER.0
+}
+
 /// What a picture of a simulated run of so many members shows.
-pub(super) fn of_simulation(
-    members: u64,
-    elapsed_us: u64,
-    events: &[Event],
-    spans: &[Span],
-    broken: &[Violation],
-) -> Timeline {
-    let turn = |member, event: &Event| match event.what {
-        What::Runs { member: its } if its == member => Some((event.at_us, Turn::Runs)),
-        What::Follows { member: its } if its == member => Some((event.at_us, Turn::Follows)),
-        What::Leads { member: its, .. } if its == member => Some((event.at_us, Turn::Leads)),
-        What::Ends { member: its } if its == member => Some((event.at_us, Turn::Ends)),
-        _ => None,
-    };
-    let lane = |member| Lane {
-        name: format!("m{member}"),
-        bars: bars(events.iter().filter_map(|it| turn(member, it)), RUNS, elapsed_us),
-        ..Lane::default()
+pub(super) fn of_simulation(run: &Shown) -> Timeline {
+    let lane = |member| {
+        let mut lane = Lane::named(format!("m{member}"));
+        for event in &run.events {
+            match event.what {
+                What::Runs { member: its } if its == member => lane.begin(event.at_us, RUNS),
+                What::Follows { member: its } if its == member => lane.recolour(event.at_us, RUNS),
+                What::Leads { member: its, .. } if its == member => lane.begin(event.at_us, LEADS),
+                What::Ends { member: its } if its == member => lane.end(event.at_us),
+                _ => {}
+            }
+        }
+        lane
     };
     // What hits one member is behind its own lane.
     let of = |member: u64| usize::try_from(member - 1).ok();
@@ -175,59 +208,23 @@ pub(super) fn of_simulation(
         from_us: span.start_us,
         to_us: span.end_us,
     };
-    let well = events.iter().filter(|it| it.what == What::AllIsWell);
+    let well = run.events.iter().filter(|it| it.what == What::AllIsWell);
     let well = well.map(|event| (event.at_us, WELL));
-    let legend = [
-        (RUNS, "program runs"),
-        (LEADS, "leads"),
-        (FAULT, "a fault lasts: of one member, or of all"),
-        (FAULT_EDGE, "a strike, with its number in the report"),
-        (WELL, "all faults are taken back"),
-        (BROKEN, "a rule was broken"),
-    ];
+    let broken = run.violations.iter().map(|it| (it.at_us, BROKEN));
     Timeline {
-        length_us: elapsed_us,
-        lanes: (1..=members).map(lane).collect(),
-        shades: spans.iter().map(shade).collect(),
-        lines: well.chain(broken.iter().map(|it| (it.at_us, BROKEN))).collect(),
-        legend: legend.map(|(colour, words)| (colour, words.to_owned())).to_vec(),
+        length_us: run.elapsed_us,
+        lanes: (1..=run.plan.members).map(lane).collect(),
+        shades: run.faults.iter().map(shade).collect(),
+        lines: well.chain(broken).collect(),
+        legend: vec![
+            (RUNS, "program runs"),
+            (LEADS, "leads"),
+            (FAULT, "a fault lasts: of one member, or of all"),
+            (FAULT_EDGE, "a strike, with its number in the report"),
+            (WELL, "all faults are taken back"),
+            (BROKEN, "a rule was broken"),
+        ],
     }
-}
-
-/// What begins with a node's program.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Turn {
-    Runs,
-    Leads,
-    /// It leads no more; of one that ended it says nothing.
-    Follows,
-    Ends,
-}
-
-/// From when to when a program ran, and whether it led.
-pub(crate) fn bars(turns: impl Iterator<Item = (u64, Turn)>, plain: Colour, end_us: u64) -> Vec<Bar> {
-    let mut bars = Vec::new();
-    let mut open: Option<(u64, Colour)> = None;
-    for (at_us, turn) in turns {
-        let next = match turn {
-            Turn::Runs => Some(plain),
-            Turn::Follows => open.map(|_| plain),
-            Turn::Leads => Some(LEADS),
-            Turn::Ends => None,
-        };
-        bars.extend(open.map(|(from_us, colour)| Bar {
-            from_us,
-            to_us: at_us,
-            colour,
-        }));
-        open = next.map(|colour| (at_us, colour));
-    }
-    bars.extend(open.map(|(from_us, colour)| Bar {
-        from_us,
-        to_us: end_us,
-        colour,
-    }));
-    bars
 }
 
 #[cfg(test)]
@@ -236,15 +233,17 @@ mod tests {
 
     #[test]
     fn a_member_has_a_bar_while_its_program_runs_and_another_while_it_leads() {
-        let turns = [
-            (10, Turn::Runs),
-            (20, Turn::Leads),
-            (30, Turn::Ends),
-            (31, Turn::Follows),
-            (50, Turn::Runs),
-        ];
-        let found = bars(turns.into_iter(), RUNS, 90).into_iter();
-        let found: Vec<(u64, u64, Colour)> = found.map(|it| (it.from_us, it.to_us, it.colour)).collect();
-        assert_eq!(found, [(10, 20, RUNS), (20, 30, LEADS), (50, 90, RUNS)]);
+        let mut lane = Lane::default();
+        lane.begin(10, RUNS);
+        lane.begin(20, LEADS);
+        lane.end(30);
+        lane.recolour(31, RUNS);
+        lane.begin(50, RUNS);
+        let found: Vec<_> = lane
+            .bars
+            .iter()
+            .map(|it| (it.from_us, it.to_us, it.colour))
+            .collect();
+        assert_eq!(found, [(10, 20, RUNS), (20, 30, LEADS), (50, OPEN, RUNS)]);
     }
 }
