@@ -1,4 +1,5 @@
-//! A client of whole programs, in simulation or not: it makes objects, changes some that others change, too, and notes what it was told.
+//! A client of the managers' API, for simulations and for real clusters. It creates secrets, competes with other clients for
+//! conditional updates, and records every answer in the history.
 
 use std::collections::VecDeque;
 use std::time::Duration;

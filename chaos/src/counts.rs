@@ -1,4 +1,4 @@
-//! How often what was tried, and how often it has to be: a set of runs without its faults proves nothing.
+//! Counts the operations and faults of runs, and says how many of each a set of runs needs: without its faults it proves nothing.
 
 use std::collections::BTreeMap;
 use std::ops::Index;

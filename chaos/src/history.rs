@@ -1,5 +1,4 @@
-//! What clients did with a cluster and were told: in one form for replicas, for whole programs in simulation, and for clusters of real
-//! programs.
+//! The history of a run: the requests of clients and the answers that they got. Simulations and campaigns keep it in the same form.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,4 +1,4 @@
-//! What must never happen in a cluster, and what must happen once all is well.
+//! The rules that runs check: what must never happen in a cluster, and what must happen once all faults are taken back.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Whether a cluster that is left alone is as it should be, by what its managers say.
+//! Checks whether a cluster has recovered: its managers are current, one root is left, every node is ready, and all tasks run.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

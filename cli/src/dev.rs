@@ -23,7 +23,7 @@ use crate::refusal::{Exit, Refusal};
 /// What can be done with a local cluster.
 #[derive(Debug, Args)]
 pub(crate) struct Dev {
-    /// The folder that holds everything of it [default: /var/lib/bulkhead-dev; without root ~/.local/share/bulkhead-dev]
+    /// The folder of the local cluster [default: /var/lib/bulkhead-dev; without root ~/.local/share/bulkhead-dev]
     #[arg(long, global = true, value_name = "FOLDER", env = "BULKHEAD_DEV_DIR")]
     dir: Option<PathBuf>,
     #[command(subcommand)]
@@ -52,19 +52,19 @@ enum DevVerb {
         /// The nodes; 'leader' is the manager that leads
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Only the manager or worker program, which is started again; tasks run on
+        /// Kills only the manager or worker program, which is restarted; tasks keep running
         #[arg(long)]
         agent_only: bool,
     },
-    /// Ends the cluster and removes everything of it
+    /// Stops the cluster and removes all its data
     Down,
-    /// Runs one node's program, and again when it ends
+    /// Runs one node's program, and restarts it when it ends
     #[command(hide = true)]
     Unit {
         /// The node
         node: String,
     },
-    /// Is many workers, on which nothing runs
+    /// Acts as many workers that run no tasks
     #[command(hide = true)]
     Simulate(simulated::Simulate),
 }

@@ -1,4 +1,4 @@
-//! Looking for a value in what passes through a network.
+//! Captures all frames of a network, and searches them for the values of secrets.
 
 use std::io::{self, IoSliceMut};
 use std::net::Ipv4Addr;

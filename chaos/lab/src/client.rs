@@ -1,4 +1,4 @@
-//! An operator's side of the wire: the same client stack as the command line's, held open.
+//! An operator's connections to the managers. They use the same client stack as the command line, but stay open.
 
 use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, chown};

@@ -1,4 +1,4 @@
-//! A process whose wall clock is wrong, while the machine's and everybody else's are right.
+//! Sets the wall clock of one running process wrong, and leaves those of the machine and of all other processes alone.
 //!
 //! Programs read the time through the vDSO, a page of the kernel's that is mapped into each of them (`vdso(7)`). In one
 //! process its functions are written over, through `/proc/PID/mem`: the new ones ask the kernel and add an offset to the wall

@@ -1,4 +1,4 @@
-//! A process that can open no more files and connections.
+//! Lowers a running process's limit of open files, so that it can open no more files or connections.
 //!
 //! Limits of another process are changed by `prlimit(1)`, which runs as that process's user: root may only with
 //! `CAP_SYS_RESOURCE` (`getrlimit(2)`).

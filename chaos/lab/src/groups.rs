@@ -1,4 +1,4 @@
-//! What a launcher leaves on purpose when it ends: control groups, and tasks in them.
+//! Finds and removes what a launcher leaves behind on purpose: control groups, the tasks in them, and claims of user ids.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Network namespaces as machines' network stacks: one for each node, on one bridge, which is in this program's own.
+//! Gives each node a network namespace of its own. All are connected to one bridge in this program's namespace.
 //!
 //! They have no name, so nothing of them is left once the programs in them and this one have ended.
 

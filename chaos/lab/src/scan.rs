@@ -1,4 +1,4 @@
-//! Looking for a value where it must not be: in files, in the memory of processes, in bytes.
+//! Searches files, the memory of processes and plain bytes for the value of a secret.
 
 use std::fs;
 use std::ops::Range;

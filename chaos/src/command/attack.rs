@@ -11,10 +11,10 @@ use crate::report::Verdict;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Attack {
-    /// These attacks alone, by their names.
+    /// Plays only the attacks with these names.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     only: Vec<String>,
-    /// Without those that take many seconds, even if all is well.
+    /// Leaves out the attacks that always take many seconds.
     #[arg(long)]
     quick: bool,
     /// How the result is printed.

@@ -17,10 +17,10 @@ const DISK_BYTES: u64 = 256 << 20;
 /// What is done, for how long.
 #[derive(Debug, clap::Args)]
 struct Drawn {
-    /// What the campaign is about.
+    /// Which kinds of faults are injected.
     #[arg(long, value_enum, default_value_t = Plan::Mixed)]
     plan: Plan,
-    /// For so long.
+    /// How long the campaign lasts.
     #[arg(long, value_name = "N", default_value_t = 5.0, value_parser = minutes)]
     minutes: f64,
     /// The faults are drawn from this seed; a new one for each run unless given.
@@ -60,7 +60,7 @@ pub(super) struct Compose {
     /// The compose file.
     #[arg(long, value_name = "FILE", default_value = "chaos/compose/docker-compose.yml")]
     file: PathBuf,
-    /// A project that runs, made with --lab; one is made, and removed, unless given.
+    /// A running project that was made with --lab. Without this, a new project is made and removed afterwards.
     #[arg(long, value_name = "NAME")]
     project: Option<String>,
     #[command(flatten)]
@@ -79,7 +79,7 @@ pub(super) struct Run {
     /// Breaks a cluster of this compose file in place of one in namespaces.
     #[arg(long, value_name = "FILE")]
     compose: Option<PathBuf>,
-    /// With --compose: a project that runs.
+    /// With --compose: a running project to break in place of a new one.
     #[arg(long, value_name = "NAME", requires = "compose")]
     project: Option<String>,
     #[command(flatten)]
@@ -190,7 +190,10 @@ fn namespaces(folders: &Folders, nodes: Nodes, fills_disks: bool) -> anyhow::Res
 
 /// The context of this name, where the command line keeps them.
 fn context(name: &str, programs: &Path) -> anyhow::Result<Ground> {
-    anyhow::ensure!(!name.contains(['/', '.']), "'{name}' is no context's name");
+    anyhow::ensure!(
+        !name.contains(['/', '.']),
+        "'{name}' is not a valid name of a context"
+    );
     let config = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".config"));
     let config = config

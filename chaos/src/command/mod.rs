@@ -42,15 +42,15 @@ enum Command {
     /// snapshots and purges compete for minutes. Exit code 1 if the leader changed or a rule broke, 2
     /// if no write was acknowledged.
     Flood(flood::Flood),
-    /// A cluster of real programs on this machine, each node in a network namespace of its own; or one that was made with
-    /// --lab, by its context. Needs root, `ip` and `nft`.
+    /// Breaks a new cluster of real programs on this machine, with each node in its own network namespace. With --target it
+    /// breaks an existing cluster that was made with --lab. Needs root, `ip` and `nft`.
     Live(live::Live),
-    /// A cluster of docker-compose: one of its own, or one that runs. Needs root, docker, docker-compose and `nft`.
+    /// Breaks a docker-compose cluster, either a new one or a running project. Needs root, docker, docker-compose and `nft`.
     Compose(live::Compose),
-    /// A scenario of your own, from a file: docs/operations/chaos.md.
+    /// Runs a scenario from a file; see docs/operations/chaos.md.
     Run(live::Run),
-    /// An attacker: plays each attack that once got through against a new cluster of real programs, with keys from their
-    /// folders, and says what refused it. Exit code 1 if one got through, or was refused by something else than is meant to. Needs root.
+    /// Attacks a new cluster of real programs with keys taken from their folders. It replays each attack that once got through,
+    /// and says what refused it. Exit code 1 if an attack got through, or was refused by another check than the intended one. Needs root.
     Attack(attack::Attack),
     /// Takes back whatever a run that was killed left behind.
     Cleanup {
@@ -111,7 +111,7 @@ impl Folders {
         if let Some(folder) = &self.bin {
             return Ok(folder.clone());
         }
-        let own = std::env::current_exe().context("this program has no path")?;
+        let own = std::env::current_exe().context("could not find this program's own path")?;
         Ok(own.parent().map(PathBuf::from).unwrap_or_default())
     }
 
@@ -138,7 +138,7 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
         .worker_threads(2)
         .enable_all()
         .build()
-        .context("no threads")
+        .context("could not start threads")
 }
 
 /// At most a day.

@@ -22,7 +22,7 @@ use super::judge::Run;
 use super::record::{Record, What};
 use super::scenario::Scenario;
 use super::workload::{self, Made, PAUSE};
-use super::{hidden, logs, micros, report};
+use super::{canary, logs, micros, report};
 use crate::client::{REGISTERS, make_registers, register_name};
 use crate::report::Verdict;
 use crate::rules::{Rule, Violation};
@@ -146,7 +146,7 @@ impl Campaign {
         made: &mut Made,
     ) -> anyhow::Result<Run> {
         let scenario = &self.scenario;
-        let canaries = hidden::canaries(&scenario.services)?;
+        let canaries = canary::canaries(&scenario.services)?;
         // Frames are looked at from before the secrets are stored, where the network is this program's own.
         let needles: Vec<_> = canaries.iter().map(|it| it.needles.clone()).collect();
         let looks = matches!(self.ground, Ground::Namespaces { .. }) && !needles.is_empty();
@@ -190,7 +190,7 @@ impl Campaign {
         run.seen.events.extend(handshakes);
         run.captured = capture.map(Capture::end).transpose()?;
         let mut leaks: Vec<_> = run.captured.iter().flat_map(|it| it.findings.clone()).collect();
-        leaks.extend(hidden::leaks(&canaries, cluster, folder).await?);
+        leaks.extend(canary::leaks(&canaries, cluster, folder).await?);
         for leak in leaks {
             let evidence = format!("{} at {} of {}", leak.form, leak.at, leak.place);
             run.broke(Rule::SecretsStaySecret, evidence);

@@ -184,7 +184,7 @@ impl Cluster {
             (_, Does::Drains) => {
                 let mut words: Vec<&str> = self.words.iter().map(String::as_str).collect();
                 words.extend(["node", "update", "--availability", "active", name]);
-                Some(Undo::run(format!("that {name} takes no tasks"), &words, None))
+                Some(Undo::run(format!("the drain of {name}"), &words, None))
             }
             _ => None,
         })
@@ -257,7 +257,7 @@ impl Cluster {
         };
         anyhow::ensure!(
             lab.place().disk.is_some(),
-            "the managers' disks are this machine's: --plan disk gives them others"
+            "the managers use this machine's disk; --plan disk gives them their own"
         );
         let filler = lab.machine(at).folder.join(FILLER);
         if !full {

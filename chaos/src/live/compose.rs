@@ -225,7 +225,7 @@ async fn inspect(project: &str) -> anyhow::Result<Vec<Container>> {
         "there is no container of project {project}"
     );
     let all: Vec<Value> = serde_json::from_str(&docker(&["inspect"], &ids).await?)
-        .context("docker inspect says what this program does not know")?;
+        .context("could not parse the output of docker inspect")?;
     Ok(all.iter().filter_map(Container::parse).collect())
 }
 

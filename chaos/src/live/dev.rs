@@ -1,7 +1,7 @@
-//! A cluster that somebody else made and that is named by a context: broken only if it was made to be.
+//! An existing cluster, named by a context.
 //!
-//! Where it is the local cluster of `bulkhead dev`, its programs are on this machine and can be killed and stopped. Of any
-//! other one only what its own commands can do is done: the root rotates, workers are drained.
+//! If it is the local cluster of `bulkhead dev`, its programs run on this machine and can be killed and paused. Any other cluster
+//! is reached only through its API, so the only faults are rotating the root and draining workers.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};

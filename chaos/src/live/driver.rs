@@ -1,4 +1,4 @@
-//! Breaks a cluster, fault by fault, and mends it.
+//! Injects the faults of a scenario at their times, takes each back, and restarts programs that end meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -18,7 +18,7 @@ use super::cluster::{Backend, Cluster};
 use super::fault::{Does, Fault, Strike, Target, Whom};
 use super::journal::{Journal, Undo, Was};
 use super::judge::Done;
-use super::links::{self, Cut, Detour, Links, There};
+use super::links::{self, Cut, Detour, Layout, Links};
 use super::proxy::{self, Harm};
 use super::record::{Record, What};
 use super::watch::sample;
@@ -281,14 +281,14 @@ impl<'a> Driver<'a> {
 
     /// Does what a fault does: to the network, to the cluster, or to each of its nodes.
     async fn strike(&mut self, one: &mut Active) -> anyhow::Result<()> {
-        let there = There {
+        let layout = Layout {
             target: one.nodes.first().copied().unwrap_or_default(),
             managers: self.cluster.managers(),
             nodes: self.cluster.nodes.len(),
         };
         let cut = match one.fault.does {
-            Does::Cuts(cut) => cut(&there),
-            Does::Harms(harm) => self.detours(one, there, harm).await?,
+            Does::Cuts(cut) => cut(&layout),
+            Does::Harms(harm) => self.detours(one, layout, harm).await?,
             Does::RotatesRoot => {
                 let request = rotation()?;
                 return self
@@ -405,11 +405,11 @@ impl<'a> Driver<'a> {
     async fn may_lose_a_store(&mut self, nodes: &[usize]) -> anyhow::Result<u64> {
         let managers = self.cluster.managers();
         let [node] = *nodes else {
-            anyhow::bail!("no cluster comes back from the loss of so many stores");
+            anyhow::bail!("a cluster cannot recover from losing several stores at once");
         };
         anyhow::ensure!(
             managers > 2,
-            "no cluster of fewer than three managers comes back from it"
+            "a cluster needs three managers to recover from a lost store"
         );
         let names = self.cluster.names(0..self.cluster.nodes.len());
         for at in 0..managers {
@@ -469,13 +469,13 @@ impl<'a> Driver<'a> {
     }
 
     /// Opens a proxy for each other node's connections to one manager, which harms what goes through it.
-    async fn detours(&self, one: &mut Active, there: There, harm: Harm) -> anyhow::Result<Cut> {
+    async fn detours(&self, one: &mut Active, layout: Layout, harm: Harm) -> anyhow::Result<Cut> {
         let own = self.cluster.own_address();
-        let own = own.context("the nodes' network has no address of this program")?;
-        let (to, mut cut) = (there.target, Cut::default());
-        anyhow::ensure!(to < there.managers, "connections go to managers");
+        let own = own.context("this program has no address in the nodes' network")?;
+        let (to, mut cut) = (layout.target, Cut::default());
+        anyhow::ensure!(to < layout.managers, "only connections to managers can be harmed");
         let address = (self.cluster.nodes[to].address, PORT).into();
-        for from in (0..there.nodes).filter(|from| *from != to) {
+        for from in (0..layout.nodes).filter(|from| *from != to) {
             let listener = TcpListener::bind((own, 0)).await?;
             let (through, seed) = (listener.local_addr()?, self.client.dice.below(usize::MAX) as u64);
             one.tasks.spawn(proxy::serve(listener, address, harm, seed));
@@ -572,7 +572,7 @@ impl<'a> Driver<'a> {
     }
 }
 
-const NOT_HERE: &str = "it has no process on this machine";
+const NOT_HERE: &str = "the node has no process on this machine";
 
 /// Has processes stand still for nine tenths of the time.
 async fn starve(pids: Vec<u32>) {

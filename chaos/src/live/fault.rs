@@ -1,5 +1,5 @@
-//! What can be done to a running cluster, and to whom. [`FAULTS`] has an entry for each fault: its name, whom it is for, and what is
-//! done. The driver knows how that is done and taken back.
+//! The faults that can be injected into a running cluster, and their targets. [`FAULTS`] has one entry for each fault: its name,
+//! which nodes it may strike, and what it does. The driver does that and takes it back.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use super::links::{self, Cut, There};
+use super::links::{self, Cut, Layout};
 use super::proxy::Harm;
 
 /// Whom a kind of fault is for.
@@ -36,7 +36,7 @@ pub(super) enum Does {
     /// Its network is unplugged, for its clients, too. In a container it may come back with another address.
     Unplugs,
     /// Some nodes do not hear others.
-    Cuts(fn(&There) -> Cut),
+    Cuts(fn(&Layout) -> Cut),
     /// Connections to it go a way that harms them.
     Harms(Harm),
     /// Its disk is full.

@@ -1,4 +1,4 @@
-//! What has to be taken back, written down before it is done: a driver that dies leaves nothing broken for ever.
+//! The journal records how to undo each fault before it is injected, so that `cleanup` can repair what a killed run left broken.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -57,7 +57,7 @@ impl fmt::Display for Undo {
         match self {
             Self::Remove { folder } => write!(f, "the cluster in {}", folder.display()),
             Self::Run { what, .. } => f.write_str(what),
-            Self::Rules { container } => write!(f, "what kept container {container} from others"),
+            Self::Rules { container } => write!(f, "the network rules of container {container}"),
             Self::Process { pid, was, .. } => match was {
                 Was::Running => write!(f, "the pause of process {pid}"),
                 Was::Opening(_) => write!(f, "the limit on files of process {pid}"),
@@ -259,7 +259,7 @@ pub(crate) fn clean_up(folder: &Path, out: &mut impl io::Write) -> anyhow::Resul
         if let Some((pid, started)) = driver
             && system::started(pid) == Some(started)
         {
-            let why = "still runs, and takes back what it does itself";
+            let why = "still runs, and will clean up by itself";
             writeln!(out, "{shown}: process {pid} {why}")?;
             continue;
         }

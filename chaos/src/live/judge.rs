@@ -1,4 +1,4 @@
-//! What was seen, against the rules. Pure: the same record has the same verdict.
+//! Checks a finished run against the rules and the expectations of its scenario. It does no I/O: the same run gets the same verdict.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

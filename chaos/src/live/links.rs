@@ -1,7 +1,7 @@
-//! What passes between nodes: which faults are in force, and the rules of nftables that make it so.
+//! Network faults: which nodes cannot reach which, and the nftables rules that enforce this.
 //!
-//! Each node drops what it must not hear, in a namespace of its own, so that one direction can be cut alone. Whoever is
-//! no node, as a client of the cluster, is never cut off.
+//! Each node drops incoming packets in its own namespace, so a single direction can be cut. Clients of the cluster are not nodes,
+//! and are never cut off.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -46,13 +46,13 @@ impl Cut {
 
 /// Who is there when a fault strikes, and whom it strikes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct There {
+pub(super) struct Layout {
     pub(super) target: usize,
     pub(super) managers: usize,
     pub(super) nodes: usize,
 }
 
-impl There {
+impl Layout {
     /// Nothing passes from one node to another where these are apart.
     fn cut(&self, apart: impl Fn(usize, usize) -> bool) -> Cut {
         let pairs = (0..self.nodes).flat_map(|from| (0..self.nodes).map(move |to| (from, to)));
@@ -79,51 +79,51 @@ impl There {
 }
 
 /// Nothing comes to the target from other nodes, and nothing from it to them.
-pub(super) fn isolate(there: &There) -> Cut {
-    there.cut(|from, to| from == there.target || to == there.target)
+pub(super) fn isolate(layout: &Layout) -> Cut {
+    layout.cut(|from, to| from == layout.target || to == layout.target)
 }
 
 /// It hears no other node; they hear it.
-pub(super) fn deafen(there: &There) -> Cut {
-    there.cut(|_, to| to == there.target)
+pub(super) fn deafen(layout: &Layout) -> Cut {
+    layout.cut(|_, to| to == layout.target)
 }
 
 /// No other node hears it; it hears them.
-pub(super) fn mute(there: &There) -> Cut {
-    there.cut(|from, _| from == there.target)
+pub(super) fn mute(layout: &Layout) -> Cut {
+    layout.cut(|from, _| from == layout.target)
 }
 
 /// Two halves of the nodes do not hear each other; the target is in the smaller one.
-pub(super) fn split(there: &There) -> Cut {
-    there.cut(|from, to| there.is_of_few(from) != there.is_of_few(to))
+pub(super) fn split(layout: &Layout) -> Cut {
+    layout.cut(|from, to| layout.is_of_few(from) != layout.is_of_few(to))
 }
 
 /// As a split, but for the manager after the smaller half, which hears both sides and is heard.
-pub(super) fn bridge(there: &There) -> Cut {
-    let middle = (there.target % there.managers + there.few()) % there.managers;
-    there.cut(|from, to| there.is_of_few(from) != there.is_of_few(to) && from != middle && to != middle)
+pub(super) fn bridge(layout: &Layout) -> Cut {
+    let middle = (layout.target % layout.managers + layout.few()) % layout.managers;
+    layout.cut(|from, to| layout.is_of_few(from) != layout.is_of_few(to) && from != middle && to != middle)
 }
 
 /// Each manager hears its two neighbours alone.
-pub(super) fn ring(there: &There) -> Cut {
-    there.cut(|from, to| {
+pub(super) fn ring(layout: &Layout) -> Cut {
+    layout.cut(|from, to| {
         let distance = from.abs_diff(to);
-        from.max(to) < there.managers && distance != 1 && distance != there.managers - 1
+        from.max(to) < layout.managers && distance != 1 && distance != layout.managers - 1
     })
 }
 
 /// Some frames to each node are lost.
-pub(super) fn lose(there: &There) -> Cut {
+pub(super) fn lose(layout: &Layout) -> Cut {
     Cut {
-        loses: (0..there.nodes).collect(),
+        loses: (0..layout.nodes).collect(),
         ..Cut::default()
     }
 }
 
 /// Connections to the target are reset as soon as something is sent over them.
-pub(super) fn reset(there: &There) -> Cut {
+pub(super) fn reset(layout: &Layout) -> Cut {
     Cut {
-        resets: BTreeSet::from([there.target]),
+        resets: BTreeSet::from([layout.target]),
         ..Cut::default()
     }
 }
@@ -182,8 +182,8 @@ pub(super) fn script(links: &Links, node: usize, addresses: &[Ipv4Addr]) -> Stri
 mod tests {
     use super::*;
 
-    fn at(cut: fn(&There) -> Cut, target: usize, managers: usize, nodes: usize) -> Cut {
-        cut(&There {
+    fn at(cut: fn(&Layout) -> Cut, target: usize, managers: usize, nodes: usize) -> Cut {
+        cut(&Layout {
             target,
             managers,
             nodes,

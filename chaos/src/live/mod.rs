@@ -1,15 +1,15 @@
-//! Clusters of real programs: in network namespaces of this machine, in containers, or made by somebody else.
+//! Campaigns that break clusters of real programs: in network namespaces of this machine, in containers, or behind a context.
 //!
-//! The same faults, clients, rules and report for all of them. What is done to a cluster is drawn from a seed
-//! ([`Plan`]) or written in a scenario; when exactly it happens is the machine's.
+//! All three have the same faults, clients, rules and report. The faults are drawn from a seed ([`Plan`]) or written in a
+//! [`Scenario`]; their exact timing depends on the machine. `campaign` is the place to begin reading.
 
 mod campaign;
+mod canary;
 mod cluster;
 mod compose;
 mod dev;
 mod driver;
 mod fault;
-mod hidden;
 mod journal;
 mod judge;
 mod links;

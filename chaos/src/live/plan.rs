@@ -1,7 +1,7 @@
-//! Which faults strike when: drawn from a seed, before the run begins.
+//! Plans decide which faults strike when. They draw all strikes from a seed before the run begins.
 //!
-//! Managers have one fault at a time, so that a quorum of three is never lost by the plan's own doing, workers another
-//! one beside it, and the cluster's root a third: up to three overlap.
+//! Managers get one fault at a time, so that a plan does not cost three managers their quorum by accident. Workers and the cluster's
+//! root each get their own faults beside that, so up to three overlap.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::fault::{Fault, Strike, Target};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Plan {
-    /// Everything of nodes and networks; what machines lack and wrong clocks have plans of their own.
+    /// All faults of nodes and networks. Scarce resources and wrong clocks have plans of their own.
     Mixed,
     /// The leader dies, is stopped, stands still.
     Leader,
@@ -24,7 +24,7 @@ pub(crate) enum Plan {
     Partition,
     /// The root is rotated again and again while nodes die and the network is cut.
     Rotation,
-    /// Managers' disks are full or lost, they can open nothing more or hardly run, and they die.
+    /// Managers lose their stores, run out of disk space, descriptors or processor time, and die.
     Disk,
     /// Wall clocks of single nodes are wrong, or jump.
     Clock,

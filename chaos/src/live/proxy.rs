@@ -1,4 +1,4 @@
-//! A way between two nodes that is slow, or changes bytes: this kernel may have no device that does it.
+//! A TCP proxy between two nodes that delays or corrupts what passes through it. The kernel may lack a device that does this.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What clients did and what was seen, while it happens.
+//! The record of a run in progress: what clients did, and what the watchers saw of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

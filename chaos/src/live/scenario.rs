@@ -1,4 +1,4 @@
-//! A scenario of a user's own: services, faults and what is expected of them, as YAML.
+//! Scenarios: the services, faults and expectations of a run. Users write them in YAML, and plans draw them from a seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -240,7 +240,7 @@ impl TryFrom<ImageWords> for Image {
         const FORMS: &str = "write {stored: NAME} for one that the cluster has, {archive: FILE} for an OCI layout, {program: FILE} for a static program";
         match words {
             ImageWords::Name(name) if name == "probe" => Ok(Self::Probe),
-            ImageWords::Name(name) => Err(format!("only the image probe comes along, not '{name}': {FORMS}")),
+            ImageWords::Name(name) => Err(format!("the only built-in image is probe, not '{name}': {FORMS}")),
             ImageWords::From(from) => match from.into_iter().collect::<Vec<_>>().as_slice() {
                 [(kind, what)] if kind == "stored" => Ok(Self::Stored(what.clone())),
                 [(kind, what)] if kind == "archive" => Ok(Self::Archive(what.into())),
@@ -360,7 +360,7 @@ fn mistakes(file: &Scenario) -> Vec<String> {
     all.extend(mistakes_of_services(&file.services));
     if file.expect.answered.is_some() && file.services.iter().all(|it| it.publish.is_none()) {
         all.push(
-            "expect: answered is of requests to a service that publishes a port, and none does".to_owned(),
+            "expect: answered counts requests to published ports, and no service publishes one".to_owned(),
         );
     }
     for (number, one) in (1..).zip(&file.faults) {
@@ -389,10 +389,12 @@ fn mistakes_of_services(services: &[Service]) -> Vec<String> {
             wrong(format!("{name} has 1 to {REPLICAS} replicas"));
         }
         if !one.path.starts_with('/') || one.path.contains(char::is_whitespace) {
-            wrong(format!("path of {name} is one like /health"));
+            wrong(format!(
+                "the path of {name} must begin with / and have no blanks, like /health"
+            ));
         }
         if one.environment.iter().any(|it| !it.contains('=')) {
-            wrong(format!("environment of {name} is a list of NAME=value"));
+            wrong(format!("the environment of {name} must be a list of NAME=value"));
         }
     }
     all
@@ -404,7 +406,9 @@ fn mistakes_of_fault(one: &FaultEntry, length: Duration) -> Vec<String> {
     match (one.at, one.every) {
         (None, None) | (Some(_), Some(_)) => wrong("it comes either `at` a time or `every` so often"),
         (Some(at), None) if at.0 >= length => wrong("it comes after the end"),
-        (None, Some(every)) if every.0 < Duration::from_millis(100) => wrong("`every` is 100ms at least"),
+        (None, Some(every)) if every.0 < Duration::from_millis(100) => {
+            wrong("`every` must be at least 100ms")
+        }
         _ => {}
     }
     match (one.from, one.every) {
@@ -421,7 +425,7 @@ fn mistakes_of_fault(one: &FaultEntry, length: Duration) -> Vec<String> {
         _ => {}
     }
     match (&one.target, one.fault.whom) {
-        (Some(_), Whom::All) => wrong("it is of the whole cluster, so it has no target"),
+        (Some(_), Whom::All) => wrong("it strikes the whole cluster, so it has no target"),
         (None, Whom::All) => {}
         (None, _) => wrong(&format!("it has a target: {TARGETS}")),
         (Some(Target::Worker), Whom::Manager) => wrong("it is for managers"),

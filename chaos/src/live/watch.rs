@@ -1,4 +1,4 @@
-//! Looks at the cluster while it is broken: who leads, which root signs, which tasks run, what its processes take.
+//! Watches the cluster during a run: which manager leads, which root signs, which tasks run, and what resources the processes use.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::campaign::Stop;
+use super::canary::{Canary, secret_of};
 use super::cluster::Cluster;
-use super::hidden::{Canary, secret_of};
 use super::record::Record;
 use super::scenario::{Image, Scenario, Service};
 use super::{load, watch};

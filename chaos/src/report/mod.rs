@@ -1,5 +1,4 @@
-//! What is left of a run for people and programs: a folder with `report.json`, `report.md`, `timeline.svg` and
-//! `timeline.png`.
+//! The report of a run: a folder with `report.json`, `report.md`, `timeline.svg` and `timeline.png`.
 
 pub(crate) mod markdown;
 pub(crate) mod picture;

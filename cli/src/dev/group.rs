@@ -1,4 +1,4 @@
-//! What runs of a node, to be found and killed at once.
+//! The processes of a node as one group, which can be listed and killed at once.
 //!
 //! As root each node is a control group on the unified hierarchy: it kills a group at once, which version 1 cannot. A plain user has none,
 //! and kills what the node's unit started ([`super::started`]).
@@ -108,7 +108,7 @@ impl Group {
             }
             Ok(())
         };
-        let late = |_| io::Error::new(io::ErrorKind::TimedOut, "killed processes do not go");
+        let late = |_| io::Error::new(io::ErrorKind::TimedOut, "killed processes have not ended in time");
         tokio::time::timeout(GONE, gone).await.map_err(late)?
     }
 

@@ -1,4 +1,4 @@
-//! Where a local cluster keeps what, and what its nodes are called.
+//! The layout of a local cluster: its nodes' names, addresses and users, and the folders that hold their data.
 
 use std::fs::{DirBuilder, File};
 use std::net::Ipv4Addr;
@@ -197,7 +197,7 @@ impl Folder {
         // A socket's whole path has 107 characters; the longest name below the folder is a worker's.
         let longest = root.join("manager-250/data/worker/worker.sock");
         if longest.as_os_str().len() > 107 {
-            let why = "its name is too long for the sockets in it";
+            let why = "this path is too long for the sockets below it";
             return Err(about(
                 &root,
                 Code::BadField,

@@ -21,10 +21,10 @@ const CHUNK_BYTES: u64 = 1 << 20;
 pub(super) struct Logs {
     /// The node
     node: String,
-    /// Goes on with what is written, until Ctrl-C
+    /// Keeps printing new lines, until Ctrl-C
     #[arg(short, long)]
     follow: bool,
-    /// Only so many of the last lines
+    /// Prints only this many lines from the end
     #[arg(short = 'n', long, value_name = "LINES")]
     tail: Option<usize>,
 }

@@ -1,4 +1,4 @@
-//! The nodes of a local cluster, one by one: what runs of them, starting, killing, and the end of all.
+//! `dev status`, `start`, `kill` and `down`: lists, starts and kills the nodes of a local cluster, and removes it.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Workers on which nothing runs, all of one program: how a cluster does at a size that this machine does not have.
+//! Simulated workers: one program acts as many workers that run no tasks, to try a cluster larger than this machine could hold.
 
 use std::cell::RefCell;
 use std::fs::File;

@@ -1,7 +1,7 @@
-//! The processes of a plain user's nodes: each node's unit, whatever it started, and what those started.
+//! Finds the processes of nodes without root, where there is no control group: each node's unit and all its descendants.
 //!
-//! A unit is found by its command line. It takes in whatever loses its parent, as supervisors of tasks do when their launcher ends, so
-//! that nothing leaves the tree below it.
+//! A unit is found by its command line. It is a subreaper: it adopts orphans, such as the supervisors of tasks whose launcher has
+//! ended, so no process leaves its tree.
 
 use std::path::PathBuf;
 

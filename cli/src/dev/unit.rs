@@ -1,4 +1,4 @@
-//! What a service manager is on a real machine: runs one node's program, and again when it ends.
+//! A node's unit does what a service manager does on a real machine: it runs the node's program, and restarts it when it ends.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;

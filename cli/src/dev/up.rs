@@ -43,10 +43,10 @@ pub(super) struct Up {
     /// Workers on which nothing runs, to see how a large cluster does; each has its own keys and session
     #[arg(long, value_name = "COUNT", default_value_t = 0, value_parser = clap::value_parser!(u16).range(0..=simulated::MOST))]
     simulated_workers: u16,
-    /// What the workers offer of this machine's own files, as /etc/bulkhead/offers says it of a host
+    /// A file that lists the host folders and devices that workers offer, in the format of /etc/bulkhead/offers
     #[arg(long, value_name = "FILE")]
     offers: Option<PathBuf>,
-    /// Where the workers send the logs of their tasks, as --send-logs of bulkhead-worker says it
+    /// Where the workers send the logs of their tasks, in the form of bulkhead-worker's --send-logs
     #[arg(long, value_name = "PLACE")]
     send_logs: Option<String>,
     /// The loopback network of the nodes: three numbers

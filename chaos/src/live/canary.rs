@@ -1,4 +1,4 @@
-//! Secrets of a run's own, whose values must be nowhere but with the tasks that use them.
+//! Canary secrets: a run makes up their values, and afterwards looks for them wherever they must not be.
 
 use std::io;
 use std::path::PathBuf;
