@@ -5,18 +5,18 @@
 //! default; defaults are filled in when a task is started, so that a spec keeps saying what was asked for. Values of
 //! environment variables are never repeated: one may be what should have been a secret.
 
-mod health;
-mod host;
-mod resources;
-
 use std::collections::BTreeSet;
 use std::fmt;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use bulkhead_proto::constraint::{Attribute, Constraint};
 use bulkhead_proto::egress::Egress;
+use bulkhead_proto::grant::{is_device, is_device_place};
 use bulkhead_proto::selector::{self, NameError};
-use bulkhead_proto::text::{is_printable, printable};
-use bulkhead_proto::{limits, policy, wire};
+use bulkhead_proto::text::{is_made_of, is_printable, printable, variable_name};
+use bulkhead_proto::wire::{self, ServiceSpec};
+use bulkhead_proto::{limits, policy};
 use prost::Message as _;
 
 use crate::orchestrator::schedule;
@@ -24,14 +24,24 @@ use crate::scheduler::SLOT;
 
 /// Mistakes that one answer lists. More are one kind of mistake, made often.
 const MISTAKES: usize = 64;
-/// What the sandbox bounds, too.
-const TMPFS_BYTES: std::ops::RangeInclusive<u64> = 4_096..=1 << 36;
+// The launcher has the same bounds.
+const TMPFS_BYTES: RangeInclusive<u64> = 4_096..=1 << 36;
+const MEMORY_BYTES: RangeInclusive<u64> = 4 << 20..=1 << 48;
+const CPU_MILLIS: RangeInclusive<u64> = 10..=10_000_000;
+const PIDS: u32 = 100_000;
+/// Entries of a list that has no limit of its own.
+const LIST: usize = limits::SPEC_LIST_ENTRIES;
 const TMPFS: usize = 16;
 const PATH_BYTES: usize = 4_096;
+const PRIORITIES: RangeInclusive<i32> = -1_000..=1_000;
+/// The shortest time between two health checks.
+const HEALTH_INTERVAL_MS: u64 = 100;
+const HEALTH_RETRIES: u32 = 1_000;
 /// The longest delay, grace or monitor period.
 const DAY_MS: u64 = 86_400_000;
 /// Where a task's own mounts are.
 const RESERVED: [&str; 5] = ["/proc", "/sys", "/dev", "/run/secrets", "/workload-api.sock"];
+const PLAIN_PATH: &str = "write it from '/', without '.', '..' or '//'";
 
 /// One thing that is wrong with a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,643 +80,590 @@ pub fn labels(field: &str, labels: &[wire::Label]) -> Vec<Mistake> {
 ///
 /// # Errors
 /// Every mistake, up to a bound.
-pub fn spec(spec: &wire::ServiceSpec) -> Result<(), Vec<Mistake>> {
+pub fn spec(spec: &ServiceSpec) -> Result<(), Vec<Mistake>> {
     let mut check = Check::default();
-    check.named("name", &spec.name);
+    check.name("name", &spec.name);
     check.labels("labels", &spec.labels);
-    check.at_most("replicas", u64::from(spec.replicas), u64::from(limits::REPLICAS));
-    check.image(spec);
-    check.texts("command", &spec.command);
-    check.texts("arguments", &spec.arguments);
+    check.at_most("replicas", spec.replicas, limits::REPLICAS);
+    check.image(&spec.image_name);
+    check.command("command", &spec.command);
+    check.arguments("arguments", &spec.arguments);
     check.environment(&spec.environment);
     check.user(&spec.user);
-    check.rule(
-        wire::Sandbox::try_from(spec.sandbox).is_ok(),
-        "sandbox",
-        || format!("this version does not know {}", spec.sandbox),
-        "use managers and a command line of one version",
-    );
-    check.tmpfs(&spec.tmpfs);
-    check.volumes(spec);
-    check.of_host(spec);
-    check.secrets(spec);
+    check.known::<wire::Sandbox>("sandbox", spec.sandbox);
+    let mounted = check.mounts(spec);
+    check.host_network(spec);
+    check.files(spec, mounted);
     check.ports(&spec.ports);
     check.calls(spec);
     check.networks(spec);
     check.policy(spec);
     check.egress(spec);
     check.constraints(spec);
-    check.resources(spec);
-    check.policies(spec);
-    check.times(spec);
+    check.amounts(spec);
+    check.placement(spec);
+    check.rollout(spec);
     check.health(spec.health.as_ref());
     check.process(spec);
     let bytes = spec.encoded_len();
-    check.rule(
-        bytes <= limits::SPEC_BYTES,
-        "spec",
-        || format!("{bytes} bytes; the limit is {}", limits::SPEC_BYTES),
-        "put what is large into the image or a secret",
-    );
-    check.0.truncate(MISTAKES);
+    if bytes > limits::SPEC_BYTES {
+        let what = format!("{bytes} bytes; the limit is {}", limits::SPEC_BYTES);
+        check.add("spec", what, "put what is large into the image or a secret");
+    }
     if check.0.is_empty() { Ok(()) } else { Err(check.0) }
 }
 
+/// The mistakes that were found so far.
 #[derive(Default)]
 struct Check(Vec<Mistake>);
 
+/// Rules that hold for many fields.
 impl Check {
-    fn rule(&mut self, holds: bool, field: &str, what: impl FnOnce() -> String, hint: &'static str) {
-        if !holds && self.0.len() < MISTAKES {
-            self.0.push(Mistake {
-                field: field.to_owned(),
-                what: what(),
-                hint,
-            });
+    fn add(&mut self, field: &str, what: impl Into<String>, hint: &'static str) {
+        if self.0.len() < MISTAKES {
+            let (field, what) = (field.to_owned(), what.into());
+            self.0.push(Mistake { field, what, hint });
         }
     }
 
-    fn at_most(&mut self, field: &str, value: u64, limit: u64) {
-        self.rule(
-            value <= limit,
-            field,
-            || format!("{value}; the limit is {limit}"),
-            "ask for less",
-        );
+    fn at_most<N: PartialOrd + fmt::Display>(&mut self, field: &str, value: N, limit: N) {
+        if value > limit {
+            self.add(field, format!("{value}; the limit is {limit}"), "ask for less");
+        }
     }
 
-    /// A list with so many entries at most.
+    /// Checks the length of a list.
     fn entries<T>(&mut self, field: &str, list: &[T], limit: usize) {
-        self.at_most(
-            &format!("{field}: entries"),
-            count_of(list.len()),
-            count_of(limit),
-        );
+        self.at_most(&format!("{field}: entries"), list.len(), limit);
     }
 
-    /// What may be in a list once.
+    /// Checks the length of a list, and returns its entries with their fields.
+    fn each<'a, T>(
+        &mut self,
+        field: &'a str,
+        list: &'a [T],
+        limit: usize,
+    ) -> impl Iterator<Item = (String, &'a T)> + use<'a, T> {
+        self.entries(field, list, limit);
+        numbered(field, list)
+    }
+
+    /// Checks that a list has an entry only once.
     fn once(&mut self, is_new: bool, field: &str, text: &str) {
-        let twice = || format!("{} is there twice", quoted(text));
-        self.rule(is_new, field, twice, "keep one");
+        if !is_new {
+            self.add(field, format!("{} is there twice", quoted(text)), "keep one");
+        }
     }
 
-    /// A name of something that is there, or may come.
-    fn named(&mut self, field: &str, name: &str) {
-        let named = selector::member_name(name);
-        self.0.extend(named.err().map(|error| misnamed(field, &error)));
+    /// Checks that a number is a variant of the enum `E`.
+    fn known<E: TryFrom<i32>>(&mut self, field: &str, number: i32) {
+        if E::try_from(number).is_err() {
+            let what = format!("this version does not know {number}");
+            self.add(field, what, "use managers and a command line of one version");
+        }
     }
 
+    /// Checks the name of a service or network, which need not exist yet.
+    fn name(&mut self, field: &str, name: &str) {
+        if let Err(error) = selector::member_name(name) {
+            self.add(field, error.to_string(), error.hint());
+        }
+    }
+
+    /// Checks a text that the kernel is given: an argument or a variable.
+    fn kernel_text(&mut self, field: &str, text: &str, most_bytes: usize) {
+        self.at_most(field, text.len(), most_bytes);
+        if text.contains('\0') {
+            self.add(field, "it has a zero byte", "the kernel takes none; remove it");
+        }
+    }
+
+    /// Checks a path at which something is mounted.
+    fn mount_point(&mut self, field: &str, path: &str) {
+        self.plain_path(field, path);
+        if RESERVED.iter().any(|folder| is_within(path, folder)) {
+            let what = format!("{} is the sandbox's own place", quoted(path));
+            let hint = "choose a path outside of /proc, /sys, /dev, /run/secrets and /workload-api.sock";
+            self.add(field, what, hint);
+        }
+    }
+
+    fn plain_path(&mut self, field: &str, path: &str) {
+        if !is_plain_path(path) {
+            let what = format!("{} is not a plain absolute path", quoted(path));
+            self.add(field, what, PLAIN_PATH);
+        }
+    }
+}
+
+/// The rules of each part of a spec.
+impl Check {
     fn labels(&mut self, field: &str, labels: &[wire::Label]) {
-        self.entries(field, labels, limits::LABELS);
         let mut keys = BTreeSet::new();
-        for (number, label) in labels.iter().enumerate() {
-            let field = format!("{field}[{number}]");
-            let plain = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
-            let length = label.key.len().max(label.value.chars().count());
-            self.rule(
-                !label.key.is_empty() && label.key.chars().all(plain),
-                &field,
-                || format!("{} is not a label's key", quoted(&label.key)),
-                "use letters, digits, '.', '_', '-' and '/'",
-            );
-            self.at_most(&field, count_of(length), count_of(limits::LABEL_CHARS));
-            self.rule(
-                is_printable(&label.value),
-                &field,
-                || {
-                    format!(
-                        "the value {} has a character that is not shown",
-                        quoted(&label.value)
-                    )
-                },
-                "write it without",
-            );
-            self.once(keys.insert(&label.key), &field, &label.key);
+        for (field, wire::Label { key, value }) in self.each(field, labels, limits::LABELS) {
+            if key.is_empty() || !is_made_of(key, "._-/") {
+                let what = format!("{} is not a label's key", quoted(key));
+                self.add(&field, what, "use letters, digits, '.', '_', '-' and '/'");
+            }
+            self.at_most(&field, key.len().max(value.chars().count()), limits::LABEL_CHARS);
+            if !is_printable(value) {
+                let what = format!("the value {} has a character that is not shown", quoted(value));
+                self.add(&field, what, "write it without");
+            }
+            self.once(keys.insert(key), &field, key);
         }
     }
 
-    fn image(&mut self, spec: &wire::ServiceSpec) {
-        let characters = spec.image_name.chars().count();
-        self.rule(
-            characters > 0
-                && !spec.image_name.contains(char::is_whitespace)
-                && is_printable(&spec.image_name),
-            "image",
-            || format!("{} is not the name of an image", quoted(&spec.image_name)),
-            "write NAME:TAG, as `image ls` shows it",
-        );
-        self.at_most(
-            "image",
-            count_of(characters),
-            count_of(limits::IMAGE_REFERENCE_CHARS),
-        );
-    }
-
-    fn texts(&mut self, field: &str, texts: &[String]) {
-        self.entries(field, texts, limits::ARGUMENTS);
-        for (number, text) in texts.iter().enumerate() {
-            let field = format!("{field}[{number}]");
-            self.at_most(&field, count_of(text.len()), count_of(limits::ARGUMENT_BYTES));
-            self.no_zero_byte(&field, text);
+    fn image(&mut self, name: &str) {
+        if name.is_empty() || name.contains(char::is_whitespace) || !is_printable(name) {
+            let what = format!("{} is not the name of an image", quoted(name));
+            self.add("image", what, "write NAME:TAG, as `image ls` shows it");
         }
-        self.rule(
-            texts.first().is_none_or(|first| !first.is_empty()) || !field.ends_with("command"),
-            field,
-            || "the program is empty".to_owned(),
-            "name a program, or none for the image's own",
-        );
+        self.at_most("image", name.chars().count(), limits::IMAGE_REFERENCE_CHARS);
     }
 
-    fn no_zero_byte(&mut self, field: &str, text: &str) {
-        self.rule(
-            !text.contains('\0'),
-            field,
-            || "it has a zero byte".to_owned(),
-            "the kernel takes none; remove it",
-        );
+    fn command(&mut self, field: &str, words: &[String]) {
+        self.arguments(field, words);
+        if words.first().is_some_and(String::is_empty) {
+            let hint = "name a program, or none for the image's own";
+            self.add(field, "the program is empty", hint);
+        }
+    }
+
+    fn arguments(&mut self, field: &str, words: &[String]) {
+        for (field, word) in self.each(field, words, limits::ARGUMENTS) {
+            self.kernel_text(&field, word, limits::ARGUMENT_BYTES);
+        }
     }
 
     fn environment(&mut self, entries: &[String]) {
-        self.entries("environment", entries, limits::ENVIRONMENT_ENTRIES);
         let mut names = BTreeSet::new();
-        for (number, entry) in entries.iter().enumerate() {
-            let field = format!("environment[{number}]");
-            let name = entry.split_once('=').map(|(name, _)| name).unwrap_or_default();
-            let good = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
-                && name
-                    .chars()
-                    .all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c));
-            self.rule(
-                good,
-                &field,
-                || "it is not NAME=value".to_owned(),
-                "write NAME=value; for what must stay secret use a secret",
-            );
-            self.at_most(
-                &field,
-                count_of(entry.len()),
-                count_of(limits::ENVIRONMENT_ENTRY_BYTES),
-            );
-            self.no_zero_byte(&field, entry);
-            self.once(!good || names.insert(name), &field, name);
+        for (field, entry) in self.each("environment", entries, limits::ENVIRONMENT_ENTRIES) {
+            let name = variable_name(entry);
+            if name.is_none() {
+                let hint = "write NAME=value; for what must stay secret use a secret";
+                self.add(&field, "it is not NAME=value", hint);
+            }
+            self.kernel_text(&field, entry, limits::ENVIRONMENT_ENTRY_BYTES);
+            if let Some(name) = name {
+                self.once(names.insert(name), &field, name);
+            }
         }
     }
 
     /// `user` or `user:group`, each an id or a name of the image.
     fn user(&mut self, user: &str) {
-        let part = |part: &str| {
+        let is_good = |part: &str| {
             let digits = part.bytes().all(|b| b.is_ascii_digit());
-            let plain = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
-            (1..=limits::NAME_CHARS).contains(&part.len())
-                && part.chars().all(plain)
+            is_word(part, limits::NAME_CHARS)
                 && (!digits || part.parse::<u16>().is_ok_and(|id| id < u16::MAX))
         };
-        let good = user.is_empty()
-            || match user.split_once(':') {
-                Some((user, group)) => part(user) && part(group),
-                None => part(user),
-            };
-        self.rule(
-            good,
-            "user",
-            || format!("{} is no user", quoted(user)),
-            "write USER or USER:GROUP, each a name of the image or an id from 0 to 65534",
-        );
+        if !user.is_empty() && !user.splitn(2, ':').all(is_good) {
+            let hint = "write USER or USER:GROUP, each a name of the image or an id from 0 to 65534";
+            self.add("user", format!("{} is no user", quoted(user)), hint);
+        }
     }
 
-    fn tmpfs(&mut self, mounts: &[wire::TmpfsMount]) {
-        self.entries("tmpfs", mounts, TMPFS);
+    /// Checks tmpfs mounts, volumes and folders of the host, and returns the paths at which they are mounted.
+    fn mounts<'a>(&mut self, spec: &'a ServiceSpec) -> BTreeSet<&'a String> {
         let mut paths = BTreeSet::new();
-        for (number, mount) in mounts.iter().enumerate() {
-            let field = format!("tmpfs[{number}]");
-            let path = &mount.path;
-            self.place(&field, path);
-            self.rule(
-                mount.size_bytes == 0 || TMPFS_BYTES.contains(&mount.size_bytes),
-                &field,
-                || format!("a size of {} bytes", mount.size_bytes),
-                "ask for 4 KiB to 64 GiB",
-            );
-            self.once(paths.insert(path), &field, path);
+        for (field, mount) in self.each("tmpfs", &spec.tmpfs, TMPFS) {
+            self.mount_point(&field, &mount.path);
+            if mount.size_bytes != 0 && !TMPFS_BYTES.contains(&mount.size_bytes) {
+                let what = format!("a size of {} bytes", mount.size_bytes);
+                self.add(&field, what, "ask for 4 KiB to 64 GiB");
+            }
+            self.once(paths.insert(&mount.path), &field, &mount.path);
+        }
+        let mut mounted_once = |check: &mut Self, field: &str, path: &'a String| {
+            if !paths.insert(path) {
+                check.add(field, format!("{} is mounted twice", quoted(path)), "keep one");
+            }
+        };
+        for (field, mount) in self.each("volumes", &spec.volumes, limits::TASK_VOLUMES) {
+            self.mount_point(&field, &mount.path);
+            mounted_once(self, &field, &mount.path);
+            let longest = mount.source.replacen(SLOT, &limits::REPLICAS.to_string(), 1);
+            if !longest.is_empty() && selector::new_file_name(&longest).is_err() {
+                let what = format!("{} is not the name of a volume", quoted(&mount.source));
+                let hint = "use letters, digits, '_', '.' and '-', at most 63, and once {{.Task.Slot}} for the replica's number";
+                self.add(&field, what, hint);
+            }
+        }
+        for (field, folder) in self.each("host_folders", &spec.host_folders, limits::HOST_FOLDERS) {
+            if !is_device(&folder.source) {
+                self.mount_point(&field, &folder.path);
+            } else if !is_plain_path(&folder.path) || !is_device_place(&folder.path) {
+                let what = format!("{} is no place for a device", quoted(&folder.path));
+                let hint = "choose a path in /dev, like that on the host, that no task has without it";
+                self.add(&field, what, hint);
+            }
+            if !is_host_path(&folder.source) {
+                let what = format!("{} is no plain path of a host", quoted(&folder.source));
+                self.add(&field, what, PLAIN_PATH);
+            }
+            mounted_once(self, &field, &folder.path);
+        }
+        paths
+    }
+
+    fn host_network(&mut self, spec: &ServiceSpec) {
+        let is_inside = !spec.ports.is_empty()
+            || !spec.calls.is_empty()
+            || !spec.callers.is_empty()
+            || !spec.networks.is_empty()
+            || !spec.egress.is_empty()
+            || spec.policy.is_some()
+            || spec.workload_api
+            || spec.sees_cluster;
+        if spec.host_network && is_inside {
+            let what = "a service in the network of its host has no part in the cluster's";
+            let hint = "leave out ports, networks, calls, egress and certificates: its programs listen and call as those of the host do";
+            self.add("host_network", what, hint);
         }
     }
 
-    /// Where something is mounted.
-    fn place(&mut self, field: &str, path: &str) {
-        self.rule(
-            is_plain_path(path),
-            field,
-            || format!("{} is not a plain absolute path", quoted(path)),
-            "write it from '/', without '.', '..' or '//'",
-        );
-        let reserved = RESERVED.iter().any(|folder| is_within(path, folder));
-        self.rule(
-            !reserved,
-            field,
-            || format!("{} is the sandbox's own place", quoted(path)),
-            "choose a path outside of /proc, /sys, /dev, /run/secrets and /workload-api.sock",
-        );
-    }
-
-    fn volumes(&mut self, spec: &wire::ServiceSpec) {
-        self.entries("volumes", &spec.volumes, limits::TASK_VOLUMES);
-        let mut paths: BTreeSet<&String> = spec.tmpfs.iter().map(|it| &it.path).collect();
-        for (number, mount) in spec.volumes.iter().enumerate() {
-            let field = format!("volumes[{number}]");
-            self.place(&field, &mount.path);
-            self.rule(
-                paths.insert(&mount.path),
-                &field,
-                || format!("{} is mounted twice", quoted(&mount.path)),
-                "keep one",
-            );
-            let longest = limits::REPLICAS.to_string();
-            let name = mount.source.replacen(SLOT, &longest, 1);
-            let named = match name.is_empty() {
-                true => Ok(()),
-                false => selector::new_file_name(&name),
-            };
-            self.rule(
-                named.is_ok(),
-                &field,
-                || format!("{} is not the name of a volume", quoted(&mount.source)),
-                "use letters, digits, '_', '.' and '-', at most 63, and once {{.Task.Slot}} for the replica's number",
-            );
+    /// Checks configs and secrets. `paths` are taken by mounts already.
+    fn files<'a>(&mut self, spec: &'a ServiceSpec, mut paths: BTreeSet<&'a String>) {
+        let secrets = self.each("secrets", &spec.secrets, LIST);
+        for (field, config) in self.each("configs", &spec.configs, LIST) {
+            self.mount_point(&field, &config.path);
+            self.once(paths.insert(&config.path), &field, &config.path);
+            self.owner(&field, config.owner);
         }
-    }
-
-    fn secrets(&mut self, spec: &wire::ServiceSpec) {
-        self.entries("secrets", &spec.secrets, limits::SPEC_LIST_ENTRIES);
-        let (mut names, mut sites, mut files) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-        self.entries("configs", &spec.configs, limits::SPEC_LIST_ENTRIES);
-        for (number, config) in spec.configs.iter().enumerate() {
-            let field = format!("configs[{number}]");
-            self.file(&field, &config.path, spec, &mut files);
-            self.owner(&field, config.owner.as_ref());
-        }
-        for (number, secret) in spec.secrets.iter().enumerate() {
-            let field = format!("secrets[{number}]");
-            let name = &secret.name;
-            let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-            let good = (1..=limits::LABEL_CHARS).contains(&name.len())
-                && name.bytes().all(plain)
-                && name != "."
-                && name != "..";
-            self.rule(
-                good,
-                &field,
-                || format!("{} is not a file name for a secret", quoted(name)),
-                "use letters, digits, '.', '_' and '-'",
-            );
+        let (mut names, mut tls_ports) = (BTreeSet::new(), BTreeSet::new());
+        for (field, secret) in secrets {
+            let (name, port) = (&secret.name, secret.tls_port);
+            if !is_word(name, limits::LABEL_CHARS) || name == "." || name == ".." {
+                let what = format!("{} is not a file name for a secret", quoted(name));
+                self.add(&field, what, "use letters, digits, '.', '_' and '-'");
+            }
             if !secret.path.is_empty() {
-                self.file(&field, &secret.path, spec, &mut files);
+                self.mount_point(&field, &secret.path);
+                self.once(paths.insert(&secret.path), &field, &secret.path);
             }
-            self.owner(&field, secret.owner.as_ref());
-            let at = secret.tls_port;
-            if at == 0 {
-                self.rule(
-                    !secret.path.is_empty() || names.insert(name),
+            self.owner(&field, secret.owner);
+            if port == 0 && secret.path.is_empty() && !names.insert(name) {
+                let what = format!("two secrets would be /run/secrets/{name}");
+                self.add(&field, what, "give one of them another name");
+            }
+            if port != 0 && !spec.ports.iter().any(|it| it.host == port && !it.udp) {
+                let what = format!("TLS is to end at port {port}, which the service does not publish");
+                let hint = "name the port of the nodes, as tls=443 with --publish 443:8080; without that port take the certificate out with --secret-rm";
+                self.add(&field, what, hint);
+            }
+            if port != 0 && !tls_ports.insert(port) {
+                let what = format!("two certificates are for port {port}");
+                self.add(
                     &field,
-                    || format!("two secrets would be /run/secrets/{name}"),
-                    "give one of them another name",
+                    what,
+                    "leave one out; a certificate can name several sites",
                 );
-                continue;
             }
-            self.rule(
-                spec.ports.iter().any(|it| it.host == at && !it.udp),
-                &field,
-                || format!("TLS is to end at port {at}, which the service does not publish"),
-                "name the port of the nodes, as tls=443 with --publish 443:8080; without that port take the certificate out with --secret-rm",
-            );
-            self.rule(
-                sites.insert(at),
-                &field,
-                || format!("two certificates are for port {at}"),
-                "leave one out; a certificate can name several sites",
-            );
         }
     }
 
-    /// The place of a file that the cluster keeps.
-    fn file<'a>(
-        &mut self,
-        field: &str,
-        path: &'a str,
-        spec: &wire::ServiceSpec,
-        known: &mut BTreeSet<&'a str>,
-    ) {
-        self.place(field, path);
-        let mounts = spec.tmpfs.iter().map(|it| &it.path);
-        let mounts = mounts.chain(spec.volumes.iter().map(|it| &it.path));
-        let mut mounts = mounts.chain(spec.host_folders.iter().map(|it| &it.path));
-        self.once(known.insert(path) && !mounts.any(|it| it == path), field, path);
-    }
-
-    fn owner(&mut self, field: &str, owner: Option<&wire::FileOwner>) {
-        let Some(owner) = owner else { return };
-        self.rule(
-            owner.uid < u16::MAX.into() && owner.gid < u16::MAX.into() && owner.mode <= 0o777,
-            field,
-            || {
-                format!(
-                    "uid {}, gid {} or mode {:o} is out of range",
-                    owner.uid, owner.gid, owner.mode
-                )
-            },
-            "use ids from 0 to 65534, and a mode up to 0777",
-        );
+    fn owner(&mut self, field: &str, owner: Option<wire::FileOwner>) {
+        let wire::FileOwner { uid, gid, mode } = owner.unwrap_or_default();
+        if uid.max(gid) >= u16::MAX.into() || mode > 0o777 {
+            let what = format!("uid {uid}, gid {gid} or mode {mode:o} is out of range");
+            self.add(field, what, "use ids from 0 to 65534, and a mode up to 0777");
+        }
     }
 
     fn ports(&mut self, ports: &[wire::PublishedPort]) {
-        self.entries("ports", ports, limits::SPEC_LIST_ENTRIES);
-        for (number, port) in ports.iter().enumerate() {
+        for (number, (field, port)) in self.each("ports", ports, LIST).enumerate() {
             for (side, value) in [("host", port.host), ("target", port.target)] {
-                self.rule(
-                    (1..=u32::from(u16::MAX)).contains(&value),
-                    &format!("ports[{number}].{side}"),
-                    || format!("{value} is not a port"),
-                    "use 1 to 65535",
-                );
+                if !(1..=u16::MAX.into()).contains(&value) {
+                    let what = format!("{value} is not a port");
+                    self.add(&format!("{field}.{side}"), what, "use 1 to 65535");
+                }
             }
-            self.rule(
-                wire::PublishMode::try_from(port.mode).is_ok(),
-                &format!("ports[{number}].mode"),
-                || format!("this version does not know {}", port.mode),
-                "use managers and a command line of one version",
-            );
-            self.rule(
-                port.at()
-                    .is_none_or(|at| !at.is_unspecified() && port.clone().on(at) == *port)
-                    && matches!(port.address_v6.len(), 0 | 16),
-                &format!("ports[{number}].address"),
-                || "it is no address".to_owned(),
-                "name one address of IPv4 or of IPv6",
-            );
-            self.rule(
-                !ports[..number].iter().any(|it| it.overlaps(port)),
-                &format!("ports[{number}].host"),
-                || format!("the host port {} is there twice", port.on_host()),
-                "publish each host port once",
-            );
+            self.known::<wire::PublishMode>(&format!("{field}.mode"), port.mode);
+            let is_canonical = |at: IpAddr| !at.is_unspecified() && port.clone().on(at) == *port;
+            if !port.at().is_none_or(is_canonical) || !matches!(port.address_v6.len(), 0 | 16) {
+                let hint = "name one address of IPv4 or of IPv6";
+                self.add(&format!("{field}.address"), "it is no address", hint);
+            }
+            if ports[..number].iter().any(|it| it.overlaps(port)) {
+                let what = format!("the host port {} is there twice", port.on_host());
+                self.add(&format!("{field}.host"), what, "publish each host port once");
+            }
         }
     }
 
-    /// Whom it calls and who may call it: names, which may be those of services to come.
-    fn calls(&mut self, spec: &wire::ServiceSpec) {
+    /// Checks the services that it calls and that may call it. They need not exist yet.
+    fn calls(&mut self, spec: &ServiceSpec) {
         let aliases = spec.calls.iter().map(|it| &it.alias).filter(|it| !it.is_empty());
-        let calls = spec
-            .calls
-            .iter()
-            .map(|it| &it.service)
-            .chain(aliases)
-            .collect::<Vec<_>>();
-        let callers = spec.callers.iter().collect::<Vec<_>>();
-        for (field, names) in [("calls", calls), ("callers", callers)] {
-            self.entries(field, &names, limits::SPEC_LIST_ENTRIES);
-            for (number, name) in names.into_iter().enumerate() {
-                self.named(&format!("{field}[{number}]"), name);
+        let called: Vec<_> = spec.calls.iter().map(|it| &it.service).chain(aliases).collect();
+        for (field, names) in [("calls", called), ("callers", spec.callers.iter().collect())] {
+            for (field, name) in self.each(field, &names, LIST) {
+                self.name(&field, name);
             }
         }
         let mut known = BTreeSet::new();
-        for (number, call) in spec.calls.iter().enumerate() {
-            let field = format!("calls[{number}]");
-            self.at_most(&field, call.port.into(), u16::MAX.into());
+        for (field, call) in numbered("calls", &spec.calls) {
+            self.at_most(&field, call.port, u16::MAX.into());
             self.once(known.insert((&call.service, call.port)), &field, &call.service);
             let means = |it: &wire::Call| {
                 it.service == call.alias || (it.alias == call.alias && it.service != call.service)
             };
-            self.rule(
-                call.alias.is_empty() || !spec.calls.iter().any(means),
-                &field,
-                || format!("{} would mean two services", quoted(&call.alias)),
-                "choose another alias",
-            );
+            if !call.alias.is_empty() && spec.calls.iter().any(means) {
+                let what = format!("{} would mean two services", quoted(&call.alias));
+                self.add(&field, what, "choose another alias");
+            }
         }
     }
 
-    /// Networks, and services that have to be there first.
-    fn networks(&mut self, spec: &wire::ServiceSpec) {
-        let own = &spec.stack;
-        self.rule(
-            own.is_empty()
-                || spec
-                    .name
-                    .strip_prefix(&**own)
-                    .is_some_and(|rest| rest.starts_with('_')),
-            "stack",
-            || format!("the service is not called {}_…", printable(own)),
-            "change it with the stack's file",
-        );
+    /// Checks its stack, its networks, and the services that have to run first.
+    fn networks(&mut self, spec: &ServiceSpec) {
+        if !spec.stack.is_empty() && !spec.name.starts_with(&format!("{}_", spec.stack)) {
+            let what = format!("the service is not called {}_…", printable(&spec.stack));
+            self.add("stack", what, "change it with the stack's file");
+        }
         let mut known = BTreeSet::new();
-        for (number, network) in spec.networks.iter().enumerate() {
-            let field = format!("networks[{number}]");
-            self.named(&field, &network.name);
+        for (field, network) in numbered("networks", &spec.networks) {
+            self.name(&field, &network.name);
             self.once(known.insert(&network.name), &field, &network.name);
             for alias in &network.aliases {
-                let good = (1..=limits::NAME_CHARS).contains(&alias.len())
-                    && alias.split('.').all(|part| !part.is_empty())
-                    && alias
-                        .chars()
-                        .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "._-".contains(c));
-                self.rule(
-                    good,
-                    &field,
-                    || format!("{} is no name that others can call", quoted(alias)),
-                    "use a-z, 0-9, '-', '_' and '.'",
-                );
+                let is_lower = !alias.contains(|c: char| c.is_ascii_uppercase());
+                if !is_word(alias, limits::NAME_CHARS) || !is_lower || alias.split('.').any(str::is_empty) {
+                    let what = format!("{} is no name that others can call", quoted(alias));
+                    self.add(&field, what, "use a-z, 0-9, '-', '_' and '.'");
+                }
             }
         }
-        for (number, dependency) in spec.depends_on.iter().enumerate() {
-            self.named(&format!("depends_on[{number}]"), &dependency.service);
+        for (field, dependency) in numbered("depends_on", &spec.depends_on) {
+            self.name(&field, &dependency.service);
         }
+        self.entries("networks", &spec.networks, LIST);
         let aliases = spec.networks.iter().map(|it| it.aliases.len());
-        for (field, length) in [
-            ("networks: entries", spec.networks.len()),
-            ("networks: aliases", aliases.sum()),
-            ("depends_on: entries", spec.depends_on.len()),
-        ] {
-            self.at_most(field, count_of(length), count_of(limits::SPEC_LIST_ENTRIES));
-        }
+        self.at_most("networks: aliases", aliases.sum(), LIST);
+        self.entries("depends_on", &spec.depends_on, LIST);
     }
 
-    fn policy(&mut self, spec: &wire::ServiceSpec) {
+    fn policy(&mut self, spec: &ServiceSpec) {
         let permissions = spec.policy.as_ref().map_or(&[][..], |it| &it.permissions);
-        self.entries("policy.permissions", permissions, limits::PERMISSIONS);
-        for (number, permission) in permissions.iter().enumerate() {
-            let field = format!("policy.permissions[{number}]");
+        for (field, permission) in self.each("policy.permissions", permissions, limits::PERMISSIONS) {
             if let Err(error) = policy::check(&permission.method, &permission.resource) {
-                self.rule(false, &field, || error.to_string(), error.hint());
+                self.add(&field, error.to_string(), error.hint());
             }
             let allow = format!("{field}.allow");
-            self.entries(&allow, &permission.allow, limits::SPEC_LIST_ENTRIES);
+            self.entries(&allow, &permission.allow, LIST);
             for name in permission.allow.iter().filter(|it| *it != policy::OUTSIDE) {
-                self.named(&allow, name);
+                self.name(&allow, name);
             }
         }
     }
 
-    fn egress(&mut self, spec: &wire::ServiceSpec) {
-        let places = &spec.egress;
-        self.entries("egress", places, limits::SPEC_LIST_ENTRIES);
-        for (number, place) in places.iter().enumerate() {
-            let field = format!("egress[{number}]");
-            match Egress::try_from(place) {
-                Err(error) => self.rule(false, &field, || error.to_string(), error.hint()),
-                Ok(_) => self.rule(
-                    !places[..number].contains(place)
-                        && spec
-                            .calls
-                            .iter()
-                            .all(|it| it.service != place.host && it.alias != place.host),
-                    &field,
-                    || format!("{} is there twice", quoted(&place.host)),
-                    "keep one; a service and a host outside cannot have one name",
-                ),
+    fn egress(&mut self, spec: &ServiceSpec) {
+        for (number, (field, place)) in self.each("egress", &spec.egress, LIST).enumerate() {
+            let is_called_so = |it: &wire::Call| it.service == place.host || it.alias == place.host;
+            if let Err(error) = Egress::try_from(place) {
+                self.add(&field, error.to_string(), error.hint());
+            } else if spec.egress[..number].contains(place) || spec.calls.iter().any(is_called_so) {
+                let hint = "keep one; a service and a host outside cannot have one name";
+                self.add(&field, format!("{} is there twice", quoted(&place.host)), hint);
             }
         }
     }
 
-    fn constraints(&mut self, spec: &wire::ServiceSpec) {
-        self.entries("constraints", &spec.constraints, limits::SPEC_LIST_ENTRIES);
-        for (number, constraint) in spec.constraints.iter().enumerate() {
-            let field = format!("constraints[{number}]");
+    fn constraints(&mut self, spec: &ServiceSpec) {
+        for (field, constraint) in self.each("constraints", &spec.constraints, LIST) {
             match Constraint::try_from(constraint) {
-                Ok(parsed) => self.rule(
-                    parsed.attribute != Attribute::Hostname || spec.secrets.is_empty(),
-                    &field,
-                    || "a node's host name is its own word and cannot place a secret".to_owned(),
-                    "use node.id or node.labels.<key>",
-                ),
-                Err(error) => self.rule(
-                    false,
-                    &field,
-                    || error.to_string(),
-                    "write KEY==VALUE or KEY!=VALUE",
-                ),
+                Ok(parsed) if parsed.attribute == Attribute::Hostname && !spec.secrets.is_empty() => {
+                    let what = "a node's host name is its own word and cannot place a secret";
+                    self.add(&field, what, "use node.id or node.labels.<key>");
+                }
+                Ok(_) => {}
+                Err(error) => self.add(&field, error.to_string(), "write KEY==VALUE or KEY!=VALUE"),
             }
         }
     }
 
-    /// How the program is run. Which limits, settings and capabilities there are, is for the node's launcher to say.
-    fn process(&mut self, spec: &wire::ServiceSpec) {
-        let folder = &spec.working_dir;
-        self.rule(
-            folder.is_empty() || folder == "/" || is_plain_path(folder),
-            "working_dir",
-            || format!("{} is not a plain absolute path", quoted(folder)),
-            "write it from '/', without '.', '..' or '//'",
-        );
-        self.rule(
-            spec.stop_signal <= 64,
-            "stop_signal",
-            || format!("{} is no signal", spec.stop_signal),
-            "use 1 to 64",
-        );
-        self.rule(
-            spec.sandbox() != wire::Sandbox::Restricted || spec.capabilities_added.is_empty(),
-            "capabilities",
-            || "the sandbox 'restricted' has none".to_owned(),
-            "choose the sandbox 'baseline', or add none",
-        );
-        self.at_most("shm_size", spec.shm_bytes, *TMPFS_BYTES.end());
-        for (field, entries) in [
-            ("ulimits: entries", spec.ulimits.len()),
-            ("sysctls: entries", spec.sysctls.len()),
-            ("capabilities: entries", spec.capabilities_added.len()),
-            ("capabilities: entries", spec.capabilities_dropped.len()),
+    /// Checks reservations and limits.
+    fn amounts(&mut self, spec: &ServiceSpec) {
+        let reserved = spec.reservation.unwrap_or_default();
+        let limit = spec.limit.unwrap_or_default();
+        for (of, amounts) in [("reservation", reserved), ("limit", limit)] {
+            if amounts.cpu_millis != 0 && !CPU_MILLIS.contains(&amounts.cpu_millis) {
+                let what = format!("{} thousandths of a processor", amounts.cpu_millis);
+                self.add(&format!("{of}.cpu"), what, "ask for 0.01 to 10000 processors");
+            }
+            if amounts.memory_bytes != 0 && !MEMORY_BYTES.contains(&amounts.memory_bytes) {
+                let what = format!("{} bytes", amounts.memory_bytes);
+                self.add(&format!("{of}.memory"), what, "ask for 4 MiB or more");
+            }
+        }
+        if limit.pids > PIDS {
+            let what = format!("{} processes", limit.pids);
+            self.add("limit.pids", what, "allow 1 to 100000");
+        }
+        if reserved.pids != 0 {
+            self.add(
+                "reservation.pids",
+                "processes cannot be reserved",
+                "set limit.pids",
+            );
+        }
+        for (field, reserved, limit) in [
+            ("limit.cpu", reserved.cpu_millis, limit.cpu_millis),
+            ("limit.memory", reserved.memory_bytes, limit.memory_bytes),
         ] {
-            self.at_most(field, count_of(entries), count_of(limits::SPEC_LIST_ENTRIES));
+            if limit != 0 && reserved > limit {
+                let what = format!("the limit {limit} is below the reservation {reserved}");
+                self.add(field, what, "a task may use at least what is reserved for it");
+            }
         }
     }
 
-    /// When it runs, and over what its replicas are spread.
-    fn times(&mut self, spec: &wire::ServiceSpec) {
-        if let Some(times) = &spec.schedule {
-            let read = schedule::parse(&times.cron);
-            self.rule(
-                read.is_ok(),
-                "schedule",
-                || format!("{}: {}", quoted(&times.cron), read.err().unwrap_or_default()),
-                "write minute, hour, day, month, day of the week and a time zone, like '0 3 * * * Europe/Berlin'",
-            );
-            self.at_most("schedule.deadline", times.deadline_ms, 7 * DAY_MS);
-            self.rule(
-                wire::Overlap::try_from(times.overlap).is_ok(),
-                "schedule.overlap",
-                || format!("this version does not know {}", times.overlap),
-                "use managers and a command line of one version",
-            );
+    /// Checks generic resources, the priority, and whether replicas are packed or spread.
+    fn placement(&mut self, spec: &ServiceSpec) {
+        let mut names = BTreeSet::new();
+        for (field, resource) in self.each("resources", &spec.resources, LIST) {
+            if !is_word(&resource.name, limits::NAME_CHARS) || !names.insert(&resource.name) {
+                let name = quoted(&resource.name);
+                let what = format!("{name} is no name of something that nodes count, or there twice");
+                let hint = "use letters, digits, '.', '_' and '-', as in the nodes' own files: gpu=1";
+                self.add(&field, what, hint);
+            }
+            if resource.amount == 0 {
+                self.add(&field, "it asks for none", "ask for one or more, or leave it out");
+            }
         }
-        self.entries("spread", &spec.spread, 4);
-        for (number, key) in spec.spread.iter().enumerate() {
-            self.rule(
-                !key.is_empty() && key.len() <= limits::LABEL_CHARS,
-                &format!("spread[{number}]"),
-                || format!("{} is no label's key", quoted(key)),
-                "write the key of a label that nodes have, like zone",
-            );
+        if !PRIORITIES.contains(&spec.priority) {
+            let what = format!("{} is too far from the usual 0", spec.priority);
+            self.add("priority", what, "use -1000 to 1000");
         }
-        self.at_most(
-            "restart.window",
-            spec.restart.unwrap_or_default().window_ms,
-            DAY_MS,
-        );
+        if spec.pack && !spec.spread.is_empty() {
+            let what = "its replicas are to fill nodes up, and to be spread";
+            self.add("spread", what, "choose one of them");
+        }
     }
 
-    fn policies(&mut self, spec: &wire::ServiceSpec) {
+    /// Checks when its tasks are started, restarted, replaced and stopped.
+    fn rollout(&mut self, spec: &ServiceSpec) {
         let restart = spec.restart.unwrap_or_default();
-        self.rule(
-            wire::RestartCondition::try_from(restart.condition).is_ok(),
-            "restart.condition",
-            || format!("{} is no condition", restart.condition),
-            "use none, on-failure or any",
-        );
-        self.at_most("restart.delay", restart.delay_ms, DAY_MS);
-        self.update("update", &spec.update.unwrap_or_default());
-        self.update("rollback", &spec.rollback.unwrap_or_default());
-        self.at_most("stop_grace", spec.stop_grace_ms, DAY_MS);
-    }
-
-    fn update(&mut self, field: &str, policy: &wire::UpdatePolicy) {
-        for (part, value, most) in [
-            ("monitor", policy.monitor_ms, DAY_MS),
-            ("delay", policy.delay_ms, DAY_MS),
-            ("parallelism", policy.parallelism.into(), limits::REPLICAS.into()),
-            ("max_failure_ratio (of 1000)", policy.tolerated.into(), 1_000),
-        ] {
-            self.at_most(&format!("{field}.{part}"), value, most);
+        if wire::RestartCondition::try_from(restart.condition).is_err() {
+            let what = format!("{} is no condition", restart.condition);
+            self.add("restart.condition", what, "use none, on-failure or any");
         }
-        self.rule(
-            wire::FailureAction::try_from(policy.failure_action).is_ok(),
-            &format!("{field}.failure_action"),
-            || format!("this version does not know {}", policy.failure_action),
-            "use managers and a command line of one version",
-        );
+        self.at_most("restart.delay", restart.delay_ms, DAY_MS);
+        self.update("update", spec.update.unwrap_or_default());
+        self.update("rollback", spec.rollback.unwrap_or_default());
+        self.at_most("stop_grace", spec.stop_grace_ms, DAY_MS);
+        if let Some(times) = &spec.schedule {
+            if let Err(why) = schedule::parse(&times.cron) {
+                let hint = "write minute, hour, day, month, day of the week and a time zone, like '0 3 * * * Europe/Berlin'";
+                self.add("schedule", format!("{}: {why}", quoted(&times.cron)), hint);
+            }
+            self.at_most("schedule.deadline", times.deadline_ms, 7 * DAY_MS);
+            self.known::<wire::Overlap>("schedule.overlap", times.overlap);
+        }
+        for (field, key) in self.each("spread", &spec.spread, 4) {
+            if key.is_empty() || key.len() > limits::LABEL_CHARS {
+                let hint = "write the key of a label that nodes have, like zone";
+                self.add(&field, format!("{} is no label's key", quoted(key)), hint);
+            }
+        }
+        self.at_most("restart.window", restart.window_ms, DAY_MS);
+    }
+
+    fn update(&mut self, field: &str, policy: wire::UpdatePolicy) {
+        let field = |part: &str| format!("{field}.{part}");
+        self.at_most(&field("monitor"), policy.monitor_ms, DAY_MS);
+        self.at_most(&field("delay"), policy.delay_ms, DAY_MS);
+        self.at_most(&field("parallelism"), policy.parallelism, limits::REPLICAS);
+        self.at_most(&field("max_failure_ratio (of 1000)"), policy.tolerated, 1_000);
+        self.known::<wire::FailureAction>(&field("failure_action"), policy.failure_action);
+    }
+
+    fn health(&mut self, health: Option<&wire::HealthCheck>) {
+        let Some(health) = health else { return };
+        self.command("health.command", &health.command);
+        let http = health.http.as_ref();
+        let ways = [!health.command.is_empty(), http.is_some(), health.tcp_port > 0];
+        if ways.into_iter().filter(|is_said| *is_said).count() > usize::from(!health.none) {
+            let what = "it says more than one way to ask, or also that there is none";
+            self.add("health", what, "choose a command, HTTP, TCP or none");
+        }
+        for port in http.map(|it| it.port).into_iter().chain([health.tcp_port]) {
+            self.at_most("health.port", port, u16::MAX.into());
+        }
+        if http.is_some_and(|it| it.port == 0 || !is_request_path(&it.path)) {
+            let hint = "write a port from 1 to 65535 and a path from '/', without blanks";
+            self.add("health.http", "it is not a port and a path", hint);
+        }
+        self.at_most("health.interval", health.interval_ms, DAY_MS);
+        self.at_most("health.timeout", health.timeout_ms, DAY_MS);
+        self.at_most("health.start_period", health.start_period_ms, DAY_MS);
+        self.at_most("health.start_interval", health.start_interval_ms, DAY_MS);
+        let too_short = 1..HEALTH_INTERVAL_MS;
+        if too_short.contains(&health.interval_ms) || too_short.contains(&health.start_interval_ms) {
+            let hint = "ask less often: each check costs the node some work";
+            self.add(
+                "health.interval",
+                format!("less than {HEALTH_INTERVAL_MS} ms"),
+                hint,
+            );
+        }
+        self.at_most("health.retries", health.retries, HEALTH_RETRIES);
+    }
+
+    /// Checks how the program is run. The node's launcher decides which ulimits, sysctls and capabilities exist.
+    fn process(&mut self, spec: &ServiceSpec) {
+        if !matches!(&*spec.working_dir, "" | "/") {
+            self.plain_path("working_dir", &spec.working_dir);
+        }
+        if spec.stop_signal > 64 {
+            let what = format!("{} is no signal", spec.stop_signal);
+            self.add("stop_signal", what, "use 1 to 64");
+        }
+        if spec.sandbox() == wire::Sandbox::Restricted && !spec.capabilities_added.is_empty() {
+            let hint = "choose the sandbox 'baseline', or add none";
+            self.add("capabilities", "the sandbox 'restricted' has none", hint);
+        }
+        self.at_most("shm_size", spec.shm_bytes, *TMPFS_BYTES.end());
+        self.entries("ulimits", &spec.ulimits, LIST);
+        self.entries("sysctls", &spec.sysctls, LIST);
+        self.entries("capabilities", &spec.capabilities_added, LIST);
+        self.entries("capabilities", &spec.capabilities_dropped, LIST);
     }
 }
 
-fn count_of(length: usize) -> u64 {
-    u64::try_from(length).unwrap_or(u64::MAX)
+/// The entries of a list, each with its field, like `ports[1]`.
+fn numbered<'a, T>(field: &'a str, list: &'a [T]) -> impl Iterator<Item = (String, &'a T)> {
+    let with_field = move |(number, entry)| (format!("{field}[{number}]"), entry);
+    list.iter().enumerate().map(with_field)
 }
 
-/// What came, short, as it may be shown.
+/// Whether the text has 1 to `most` letters, digits, '.', '_' and '-'.
+fn is_word(text: &str, most: usize) -> bool {
+    (1..=most).contains(&text.len()) && is_made_of(text, "._-")
+}
+
+/// Whether the path can stand in the first line of an HTTP request without ending it.
+fn is_request_path(path: &str) -> bool {
+    path.starts_with('/') && path.len() < PATH_BYTES && path.bytes().all(|b| b.is_ascii_graphic())
+}
+
+/// The beginning of a text in quotes, safe to print.
 fn quoted(text: &str) -> String {
     let shown: String = text.chars().take(80).collect();
     format!("'{}'", printable(&shown))
 }
 
-/// Whether a path can be one of a host's that is granted: the whole of it can be.
+/// Whether a path of a host can be granted. The root folder can.
 pub(crate) fn is_host_path(path: &str) -> bool {
     path == "/" || is_plain_path(path)
 }
 
 fn is_plain_path(path: &str) -> bool {
-    let part = |part: &str| !matches!(part, "" | "." | "..") && part.len() <= 255;
+    let is_name = |part: &str| !matches!(part, "" | "." | "..") && part.len() <= 255;
     path.len() < PATH_BYTES
         && is_printable(path)
-        && path
-            .strip_prefix('/')
-            .is_some_and(|rest| rest.split('/').all(part))
+        && path.starts_with('/')
+        && path[1..].split('/').all(is_name)
 }
 
 fn is_within(path: &str, folder: &str) -> bool {

@@ -51,6 +51,19 @@ pub fn is_printable(text: &str) -> bool {
     !text.contains('\t') && printable(text) == text
 }
 
+/// Whether the text consists of ASCII letters, digits and these signs only. An empty text does.
+pub fn is_made_of(text: &str, signs: &str) -> bool {
+    text.chars()
+        .all(|c| c.is_ascii_alphanumeric() || signs.contains(c))
+}
+
+/// The name in `NAME=value`, if an environment variable can have that name.
+pub fn variable_name(entry: &str) -> Option<&str> {
+    let (name, _) = entry.split_once('=')?;
+    let starts_well = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
+    (starts_well && is_made_of(name, "_.-")).then_some(name)
+}
+
 /// Control characters, line and paragraph separators, and what Unicode gives no shape of its own: the property
 /// `Default_Ignorable_Code_Point` of its version 16, and the format characters that stand for markup.
 fn is_hidden(c: char) -> bool {
