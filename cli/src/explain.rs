@@ -12,7 +12,7 @@ use crate::noun::Shown as _;
 use crate::output::{table, text};
 use crate::policy;
 use crate::refusal::Refusal;
-use crate::service::reach::called;
+use crate::service::value::called;
 use crate::task;
 
 /// Explains a service or a task; the other is empty.

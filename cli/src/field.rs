@@ -1,18 +1,18 @@
-//! The small grammars of a service's flags: labels, ports, constraints, tmpfs and environment.
+//! The small grammars of a service's flags: labels, ports, constraints and environment.
 //!
 //! Managers check again; a mistake found here is found while the operator still looks at the line.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
+use bulkhead_proto::limits::{ENVIRONMENT_ENTRIES, ENVIRONMENT_ENTRY_BYTES, LABEL_CHARS};
 use bulkhead_proto::port::HostPort;
+use bulkhead_proto::selector;
+use bulkhead_proto::text::{is_made_of, variable_name};
 use bulkhead_proto::wire::{
     Constraint, FailureAction, Label, Overlap, PublishMode, PublishedPort, RestartCondition, Sandbox,
-    TmpfsMount,
 };
-use bulkhead_proto::{limits, selector};
 
-use crate::quantity::size;
 use crate::refusal::{Code, Refusal};
 
 /// Bytes of an environment file: every entry at its limit would be an accident, not a configuration.
@@ -82,20 +82,12 @@ impl Words {
 /// Reads `key=value`; `key` alone has an empty value.
 pub(crate) fn label(text: &str) -> Result<Label, Refusal> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
-    let plain = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
-    if key.is_empty() || !key.chars().all(plain) {
-        let reason = format!("'{key}' is not a label's key");
-        return Err(refuse(
-            "label",
-            reason,
-            "write key=value, the key of letters, digits, '.', '_', '-' and '/'",
-        ));
+    if key.is_empty() || !is_made_of(key, "._-/") {
+        let help = "write key=value, the key of letters, digits, '.', '_', '-' and '/'";
+        return Err(refuse("label", format!("'{key}' is not a label's key"), help));
     }
-    if key.len() > limits::LABEL_CHARS || value.chars().count() > limits::LABEL_CHARS {
-        let reason = format!(
-            "key and value have at most {} characters each",
-            limits::LABEL_CHARS
-        );
+    if key.len() > LABEL_CHARS || value.chars().count() > LABEL_CHARS {
+        let reason = format!("key and value have at most {LABEL_CHARS} characters each");
         return Err(Refusal::new(Code::OverLimit, "label", reason, "shorten it"));
     }
     Ok(Label {
@@ -128,8 +120,7 @@ pub(crate) struct Publish {
     /// Of the workers, the one at which it answers.
     pub(crate) address: Option<String>,
     pub(crate) udp: bool,
-    /// Only workers that run a replica open it, for their own.
-    pub(crate) of_host: bool,
+    pub(crate) mode: PublishMode,
 }
 
 impl Publish {
@@ -142,7 +133,7 @@ impl Publish {
             host: parts.next(),
             address: parts.next(),
             udp: is_udp(protocol)?,
-            of_host: false,
+            mode: PublishMode::Unspecified,
         })
     }
 
@@ -150,22 +141,18 @@ impl Publish {
     fn long(text: &str) -> Result<Self, String> {
         let mut all = Self::default();
         for part in text.split(',') {
-            let (slot, value) = match part.split_once('=') {
-                Some(("published", value)) => (&mut all.host, value),
-                Some(("target", value)) => (&mut all.target, value),
-                Some(("host_ip", value)) => (&mut all.address, value),
-                Some(("mode", mode @ ("ingress" | "host"))) => {
-                    all.of_host = mode == "host";
-                    continue;
-                }
-                Some(("protocol", protocol)) => {
-                    all.udp = is_udp(protocol)?;
-                    continue;
-                }
-                _ => return Err(format!("'{part}' is not understood")),
+            let once = |slot: &mut Option<String>, value: &str| match slot.replace(value.to_owned()) {
+                Some(_) => Err(format!("'{part}' says again what was said")),
+                None => Ok(()),
             };
-            if slot.replace(value.to_owned()).is_some() {
-                return Err(format!("'{part}' says again what was said"));
+            match part.split_once('=') {
+                Some(("published", value)) => once(&mut all.host, value)?,
+                Some(("target", value)) => once(&mut all.target, value)?,
+                Some(("host_ip", value)) => once(&mut all.address, value)?,
+                Some(("mode", "ingress")) => all.mode = PublishMode::Unspecified,
+                Some(("mode", "host")) => all.mode = PublishMode::Host,
+                Some(("protocol", protocol)) => all.udp = is_udp(protocol)?,
+                _ => return Err(format!("'{part}' is not understood")),
             }
         }
         Ok(all)
@@ -178,14 +165,9 @@ impl Publish {
         if hosts.as_ref().is_some_and(|it| it.len() != targets.len()) {
             return Err("there are not as many ports on both sides".to_owned());
         }
-        let mode = if self.of_host {
-            PublishMode::Host
-        } else {
-            PublishMode::Unspecified
-        };
         let mut like = PublishedPort {
             udp: self.udp,
-            mode: mode.into(),
+            mode: self.mode.into(),
             ..PublishedPort::default()
         };
         if let Some(text) = &self.address {
@@ -252,11 +234,9 @@ fn range(text: &str) -> Result<std::ops::Range<u32>, String> {
 
 /// Reads `53` or `53/udp`.
 pub(crate) fn host_port(text: &str) -> Result<HostPort, String> {
-    let (port, udp) = text
-        .strip_suffix("/udp")
-        .map_or((text, false), |port| (port, true));
+    let port = text.strip_suffix("/udp").unwrap_or(text);
     match port.strip_suffix("/tcp").unwrap_or(port).parse() {
-        Ok(port) if port > 0 => Ok(HostPort::new(port, udp)),
+        Ok(port @ 1..) => Ok(HostPort::new(port, text.ends_with("/udp"))),
         _ => Err(format!("'{text}' is no port; write one like 80 or 53/udp")),
     }
 }
@@ -269,35 +249,14 @@ pub(crate) fn constraint(text: &str) -> Result<Constraint, Refusal> {
     Ok((&read).into())
 }
 
-/// Reads `/path` or `/path:size=64m`.
-pub(crate) fn tmpfs(text: &str) -> Result<TmpfsMount, Refusal> {
-    let help = "write an absolute path, like /cache or /cache:size=64m";
-    let (path, option) = text.split_once(':').unwrap_or((text, ""));
-    let path = plain_path("tmpfs", path, help)?;
-    let size_bytes = match option {
-        "" => limits::TASK_TMP_BYTES,
-        option => match option.strip_prefix("size=") {
-            Some(text) => size(text)?,
-            None => return Err(refuse("tmpfs", format!("'{option}' is not an option"), help)),
-        },
-    };
-    Ok(TmpfsMount { path, size_bytes })
-}
-
 /// A path from `/`, without detours, as something can be mounted there.
 pub(crate) fn plain_path(place: &str, path: &str, help: &str) -> Result<String, Refusal> {
-    let plain = path.len() > 1
-        && path.starts_with('/')
-        && path[1..].split('/').all(|part| !matches!(part, "" | "." | ".."))
-        && !path.contains('\0');
-    match plain {
-        true => Ok(path.to_owned()),
-        false => Err(refuse(
-            place,
-            format!("'{path}' is not a plain absolute path"),
-            help,
-        )),
+    let is_name = |part: &str| !matches!(part, "" | "." | "..") && !part.contains('\0');
+    if path.starts_with('/') && path[1..].split('/').all(is_name) {
+        return Ok(path.to_owned());
     }
+    let reason = format!("'{path}' is not a plain absolute path");
+    Err(refuse(place, reason, help))
 }
 
 /// The name of a service or network that is there, those of applications included.
@@ -319,38 +278,22 @@ pub(crate) fn file_name(text: &str) -> Result<String, Refusal> {
 /// Checks `NAME=value`. A bare name is refused: what it takes from the operator's own environment is a leak.
 pub(crate) fn environment_entry(text: &str) -> Result<String, Refusal> {
     let help = "write NAME=value; for what must stay secret use a secret";
-    let name = text.split_once('=').map(|(name, _)| name).unwrap_or_default();
-    let first = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
-    if !first
-        || !name
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
-        || text.contains('\0')
-    {
+    let Some(name) = variable_name(text).filter(|_| !text.contains('\0')) else {
         // The value may be what the operator should not have typed; it is not repeated.
         return Err(refuse("env", "an entry is not NAME=value".into(), help));
-    }
-    if text.len() > limits::ENVIRONMENT_ENTRY_BYTES {
-        let reason = format!("'{name}' is over {} bytes", limits::ENVIRONMENT_ENTRY_BYTES);
-        return Err(Refusal::new(
-            Code::OverLimit,
-            "env",
-            reason,
-            "pass a file in the image, or a secret",
-        ));
+    };
+    if text.len() > ENVIRONMENT_ENTRY_BYTES {
+        let reason = format!("'{name}' is over {ENVIRONMENT_ENTRY_BYTES} bytes");
+        let help = "pass a file in the image, or a secret";
+        return Err(Refusal::new(Code::OverLimit, "env", reason, help));
     }
     Ok(text.to_owned())
 }
 
 /// Reads an environment file: one `NAME=value` on a line, `#` comments, values taken as they stand.
 pub(crate) fn environment_file(content: &[u8]) -> Result<Vec<String>, Refusal> {
-    let binary = |_| {
-        refuse(
-            "env-file",
-            "the file is not UTF-8".into(),
-            "is it the right file?",
-        )
-    };
+    let help = "is it the right file?";
+    let binary = |_| refuse("env-file", "the file is not UTF-8".into(), help);
     let text = std::str::from_utf8(content).map_err(binary)?;
     let mut entries = Vec::new();
     for (number, line) in text.lines().enumerate() {
@@ -359,16 +302,11 @@ pub(crate) fn environment_file(content: &[u8]) -> Result<Vec<String>, Refusal> {
             continue;
         }
         let place = format!("env-file, line {}", number + 1);
-        let entry = environment_entry(line)
-            .map_err(|e| Refusal::new(e.code(), place.clone(), e.one_line(), "correct that line"))?;
-        entries.push(entry);
+        let on_line = |it: Refusal| Refusal::new(it.code(), place, it.one_line(), "correct that line");
+        entries.push(environment_entry(line).map_err(on_line)?);
     }
-    if entries.len() > limits::ENVIRONMENT_ENTRIES {
-        let reason = format!(
-            "{} entries; the limit is {}",
-            entries.len(),
-            limits::ENVIRONMENT_ENTRIES
-        );
+    if entries.len() > ENVIRONMENT_ENTRIES {
+        let reason = format!("{} entries; the limit is {ENVIRONMENT_ENTRIES}", entries.len());
         return Err(Refusal::new(Code::OverLimit, "env-file", reason, "pass fewer"));
     }
     Ok(entries)
@@ -457,28 +395,6 @@ mod tests {
             "node.role==",
         ] {
             assert!(constraint(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn tmpfs_paths_are_plain_and_absolute() {
-        let want = TmpfsMount {
-            path: "/cache".into(),
-            size_bytes: 1 << 20,
-        };
-        assert_eq!(tmpfs("/cache:size=1m"), Ok(want));
-        assert_eq!(tmpfs("/var/x").map(|m| m.size_bytes), Ok(limits::TASK_TMP_BYTES));
-        for bad in [
-            "",
-            "/",
-            "cache",
-            "/a/../b",
-            "/a//b",
-            "/a/",
-            "/a:mode=1",
-            "/a:size=x",
-        ] {
-            assert!(tmpfs(bad).is_err(), "{bad}");
         }
     }
 

@@ -1,9 +1,11 @@
-//! What a service mounts: `--volume` and `--mount`, as people write them for Docker.
+//! What a service mounts: `--volume`, `--mount`, `--tmpfs` and `--device`, as people write them for Docker.
 
 use bulkhead_proto::grant::is_device;
+use bulkhead_proto::limits;
 use bulkhead_proto::wire::{HostFolder, ServiceSpec, TmpfsMount, VolumeMount};
 
-use crate::field::{plain_path, refuse, tmpfs};
+use crate::field::{plain_path, refuse};
+use crate::quantity::size;
 use crate::refusal::Refusal;
 
 const VOLUME: &str = "write NAME:/path or NAME:/path:ro; a path alone is a folder that goes with its task";
@@ -21,6 +23,22 @@ pub(crate) enum Mount {
 }
 
 impl Mount {
+    pub(crate) fn volume(source: &str, path: &str, read_only: bool) -> Self {
+        Self::Volume(VolumeMount {
+            source: source.to_owned(),
+            path: path.to_owned(),
+            read_only,
+        })
+    }
+
+    pub(crate) fn host(source: &str, path: &str, read_only: bool) -> Self {
+        Self::Host(HostFolder {
+            source: source.to_owned(),
+            path: path.to_owned(),
+            read_only,
+        })
+    }
+
     /// Adds it to what tasks have, in place of what was there.
     pub(crate) fn add_to(self, spec: &mut ServiceSpec) {
         let path = match &self {
@@ -50,11 +68,7 @@ fn of_host(place: &str, source: &str, path: &str, read_only: bool) -> Result<Mou
     if source != "/" {
         plain_path(place, source, HELP)?;
     }
-    Ok(Mount::Host(HostFolder {
-        source: source.to_owned(),
-        path: plain_path(place, path, HELP)?,
-        read_only,
-    }))
+    Ok(Mount::host(source, &plain_path(place, path, HELP)?, read_only))
 }
 
 /// Reads `NAME:/path`, with `:ro` or `:rw`, or `/path`.
@@ -76,27 +90,40 @@ pub(crate) fn volume(text: &str) -> Result<Mount, Refusal> {
     if source.starts_with(['/', '.', '~']) {
         return of_host(place, source, path, read_only);
     }
-    Ok(Mount::Volume(VolumeMount {
-        source: source.to_owned(),
-        path: plain_path(place, path, VOLUME)?,
+    Ok(Mount::volume(
+        source,
+        &plain_path(place, path, VOLUME)?,
         read_only,
-    }))
+    ))
+}
+
+/// Reads `/path` or `/path:size=64m`.
+pub(crate) fn tmpfs(text: &str) -> Result<Mount, Refusal> {
+    let help = "write an absolute path, like /cache or /cache:size=64m";
+    let (path, option) = text.split_once(':').unwrap_or((text, ""));
+    let path = plain_path("tmpfs", path, help)?;
+    let size_bytes = match option.strip_prefix("size=") {
+        Some(text) => size(text)?,
+        None if option.is_empty() => limits::TASK_TMP_BYTES,
+        None => return Err(refuse("tmpfs", format!("'{option}' is not an option"), help)),
+    };
+    Ok(Mount::Tmpfs(TmpfsMount { path, size_bytes }))
 }
 
 /// Reads `type=volume,source=NAME,target=/path,readonly` and its like.
 pub(crate) fn mount(text: &str) -> Result<Mount, Refusal> {
     let place = "mount";
+    let wrong = |reason| refuse(place, reason, MOUNT);
     let (mut kind, mut source, mut target, mut read_only, mut size) = ("volume", "", "", false, None);
     for part in text.split(',') {
         match part.split_once('=').unwrap_or((part, "true")) {
             ("type", value) => kind = value,
             ("source" | "src", value) => source = value,
             ("target" | "dst" | "destination", value) => target = value,
-            ("readonly" | "ro", value @ ("true" | "1" | "false" | "0")) => {
-                read_only = matches!(value, "true" | "1")
-            }
+            ("readonly" | "ro", "true" | "1") => read_only = true,
+            ("readonly" | "ro", "false" | "0") => read_only = false,
             ("tmpfs-size", value) => size = Some(value),
-            _ => return Err(refuse(place, format!("'{part}' is not understood"), MOUNT)),
+            _ => return Err(wrong(format!("'{part}' is not understood"))),
         }
     }
     match kind {
@@ -106,29 +133,20 @@ pub(crate) fn mount(text: &str) -> Result<Mount, Refusal> {
                 let reason = format!("'{source}' is a path, and no volume's name");
                 return Err(refuse(place, reason, "for a folder of the host write type=bind"));
             }
-            let source = source.to_owned();
-            Ok(Mount::Volume(VolumeMount {
-                source,
-                path,
-                read_only,
-            }))
+            Ok(Mount::volume(source, &path, read_only))
         }
         "tmpfs" if source.is_empty() && !read_only => {
             let size = size.map_or_else(String::new, |size| format!(":size={size}"));
-            Ok(Mount::Tmpfs(tmpfs(&format!("{target}{size}"))?))
+            tmpfs(&format!("{target}{size}"))
         }
         "bind" if size.is_none() => of_host(place, source, target, read_only),
-        "volume" | "tmpfs" | "bind" => Err(refuse(
-            place,
-            format!("'{text}' mixes what belongs to two types"),
-            MOUNT,
-        )),
-        other => Err(refuse(place, format!("there is no type '{other}'"), MOUNT)),
+        "volume" | "tmpfs" | "bind" => Err(wrong(format!("'{text}' mixes what belongs to two types"))),
+        other => Err(wrong(format!("there is no type '{other}'"))),
     }
 }
 
 /// Reads `/dev/ttyUSB0`, with another path in the tasks or rights behind it, as for Docker.
-pub(crate) fn device(text: &str) -> Result<HostFolder, String> {
+pub(crate) fn device(text: &str) -> Result<Mount, String> {
     const HELP: &str = "write /dev/NAME, /dev/NAME:/dev/OTHER, or with :r for one that is only read";
     let (mut source, mut path, mut read_only) = (None, None, false);
     for part in text.split(':') {
@@ -141,16 +159,7 @@ pub(crate) fn device(text: &str) -> Result<HostFolder, String> {
         }
     }
     let source = source.ok_or(HELP)?;
-    Ok(HostFolder {
-        source: source.to_owned(),
-        path: path.unwrap_or(source).to_owned(),
-        read_only,
-    })
-}
-
-/// [`device`] as clap wants it.
-pub(crate) fn device_value(text: &str) -> Result<Mount, String> {
-    device(text).map(Mount::Host)
+    Ok(Mount::host(source, path.unwrap_or(source), read_only))
 }
 
 #[cfg(test)]
@@ -195,6 +204,28 @@ mod tests {
     }
 
     #[test]
+    fn tmpfs_paths_are_plain_and_absolute() {
+        let want = TmpfsMount {
+            path: "/cache".into(),
+            size_bytes: 1 << 20,
+        };
+        assert_eq!(tmpfs("/cache:size=1m"), Ok(Mount::Tmpfs(want)));
+        assert!(matches!(tmpfs("/var/x"), Ok(Mount::Tmpfs(it)) if it.size_bytes == limits::TASK_TMP_BYTES));
+        for bad in [
+            "",
+            "/",
+            "cache",
+            "/a/../b",
+            "/a//b",
+            "/a/",
+            "/a:mode=1",
+            "/a:size=x",
+        ] {
+            assert!(tmpfs(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
     fn devices_as_for_docker() {
         let of = |path: &str, read_only| HostFolder {
             source: "/dev/a".into(),
@@ -207,7 +238,7 @@ mod tests {
             ("/dev/a:/dev/b:rwm", of("/dev/b", false)),
             ("/dev/a:r", of("/dev/a", true)),
         ] {
-            assert_eq!(device(text), Ok(want), "{text}");
+            assert_eq!(device(text), Ok(Mount::Host(want)), "{text}");
         }
         for bad in [
             "",

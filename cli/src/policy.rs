@@ -2,7 +2,6 @@
 //!
 //! The file is a list of permissions as people read them: `[{"permission": {"method": "GET", "resource": "/user"}, "allow": ["web"]}]`.
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -14,11 +13,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::app::App;
-use crate::calls;
-use crate::input;
 use crate::output::{Filters, Listing, Row, text};
 use crate::refusal::{Code, Exit, Refusal};
-use crate::service;
+use crate::{calls, input, service};
 
 /// What can be done with policies.
 #[derive(Debug, Subcommand)]
@@ -61,8 +58,10 @@ pub(crate) enum PolicyVerb {
     Test {
         /// The permissions, '-' for stdin
         file: String,
+        /// Who asks: a service, or @outside
+        caller: String,
         #[command(flatten)]
-        request: Asked,
+        request: Request,
     },
     /// Says whether a service lets another one send a request, and why; ends with 8 if not
     Why {
@@ -70,14 +69,8 @@ pub(crate) enum PolicyVerb {
         caller: String,
         /// Who is asked
         service: String,
-        /// Like GET
-        #[arg(value_parser = method)]
-        method: String,
-        /// Like /user/7
-        path: String,
-        /// The service's port, where permissions with CONNECT let all on one
-        #[arg(long)]
-        port: Option<u16>,
+        #[command(flatten)]
+        request: Request,
     },
     /// Prints permissions for the requests that a service was sent, to look at and to set
     Suggest {
@@ -86,11 +79,9 @@ pub(crate) enum PolicyVerb {
     },
 }
 
-/// A request of somebody.
+/// The request that a question is about.
 #[derive(Debug, Args)]
-pub(crate) struct Asked {
-    /// Who asks: a service, or @outside
-    caller: String,
+pub(crate) struct Request {
     /// Like GET
     #[arg(value_parser = method)]
     method: String,
@@ -110,19 +101,16 @@ pub(crate) async fn run(verb: PolicyVerb, app: &mut App<'_>) -> Result<Exit, Ref
     match verb {
         PolicyVerb::Set { service, file, audit } => {
             let permissions = file.map(|file| read(&file)).transpose()?;
-            let count = Cell::new(0);
-            let change = |spec: &mut ServiceSpec| {
-                set(spec, permissions.clone(), audit)?;
-                count.set(spec.policy.as_ref().map_or(0, |it| it.permissions.len()));
-                Ok(())
-            };
-            let name = service::apply(&mut app.connect()?, &service, &change).await?;
-            app.print(&format!("{name}\n"))?;
-            app.say(&match (audit, count.get()) {
-                (true, _) => "in audit: no request is refused".to_owned(),
-                (false, 1) => "enforced: one permission".to_owned(),
-                (false, count) => format!("enforced: {count} permissions"),
-            });
+            let change = |spec: &mut ServiceSpec| set(spec, permissions.clone(), audit);
+            let spec = service::apply(&mut app.connect()?, &service, change).await?;
+            app.print(&format!("{}\n", spec.name))?;
+            app.say(
+                &match (audit, spec.policy.unwrap_or_default().permissions.len()) {
+                    (true, _) => "in audit: no request is refused".to_owned(),
+                    (false, 1) => "enforced: one permission".to_owned(),
+                    (false, count) => format!("enforced: {count} permissions"),
+                },
+            );
         }
         PolicyVerb::Show { service } => {
             let policy = of(app, &service).await?.policy.unwrap_or_default();
@@ -135,33 +123,25 @@ pub(crate) async fn run(verb: PolicyVerb, app: &mut App<'_>) -> Result<Exit, Ref
         PolicyVerb::Rm { services } => {
             let mut connection = app.connect()?;
             for service in services {
-                let change = |spec: &mut ServiceSpec| match spec.policy.take() {
-                    Some(_) => Ok(()),
-                    None => Err(none(&spec.name)),
-                };
-                let name = service::apply(&mut connection, &service, &change).await?;
-                app.print(&format!("{name}\n"))?;
+                let spec = service::apply(&mut connection, &service, remove).await?;
+                app.print(&format!("{}\n", spec.name))?;
             }
         }
-        PolicyVerb::Test { file, request } => {
-            let (exit, why) = tested(read(&file)?, &request);
+        PolicyVerb::Test {
+            file,
+            caller,
+            request,
+        } => {
+            let (exit, why) = tested(read(&file)?, &caller, &request);
             app.print(&format!("{file}: {why}\n"))?;
             return Ok(exit);
         }
         PolicyVerb::Why {
             caller,
             service,
-            method,
-            path,
-            port,
+            request,
         } => {
-            let asked = Asked {
-                caller,
-                method,
-                path,
-                port,
-            };
-            let (exit, why) = why(app, &service, asked).await?;
+            let (exit, why) = why(app, &service, &caller, &request).await?;
             app.print(&format!("{service}: {why}\n"))?;
             return Ok(exit);
         }
@@ -172,18 +152,14 @@ pub(crate) async fn run(verb: PolicyVerb, app: &mut App<'_>) -> Result<Exit, Ref
 
 /// The newest spec of a service.
 async fn of(app: &App<'_>, service: &str) -> Result<ServiceSpec, Refusal> {
-    let found = service::one(&mut app.connect()?, service).await?;
-    Ok(service::spec_of(&found))
+    Ok(service::newest(&app.connect()?.get(service).await?))
 }
 
-fn none(service: &str) -> Refusal {
+fn remove(spec: &mut ServiceSpec) -> Result<(), Refusal> {
+    let place = format!("service {}", spec.name);
     let help = "'bulkhead policy ls' shows which have one";
-    Refusal::new(
-        Code::NotFound,
-        format!("service {service}"),
-        "it has no policy",
-        help,
-    )
+    let none = || Refusal::new(Code::NotFound, place, "it has no policy", help);
+    spec.policy.take().map(drop).ok_or_else(none)
 }
 
 fn set(spec: &mut ServiceSpec, permissions: Option<Vec<Permission>>, audit: bool) -> Result<(), Refusal> {
@@ -256,11 +232,6 @@ pub(crate) fn json(permissions: &[Permission]) -> Value {
     permissions.iter().map(|it| json!(Entry::of(it))).collect()
 }
 
-/// A policy with its mode.
-pub(crate) fn whole(policy: &AccessPolicy) -> Value {
-    json!({ "audit": policy.audit, "permissions": json(&policy.permissions) })
-}
-
 /// Permissions as a file has them: one on each line.
 fn written(permissions: &[Permission]) -> String {
     let line = |it: &Permission| serde_json::to_string(&Entry::of(it)).expect("text makes JSON");
@@ -272,18 +243,16 @@ fn written(permissions: &[Permission]) -> String {
 }
 
 /// What a service says to another one's request.
-async fn why(app: &App<'_>, service: &str, mut asked: Asked) -> Result<(Exit, String), Refusal> {
+async fn why(app: &App<'_>, service: &str, caller: &str, request: &Request) -> Result<Verdict, Refusal> {
     let spec = of(app, service).await?;
-    let mut calls = true;
-    if asked.caller != policy::OUTSIDE {
-        let caller = of(app, &asked.caller).await?;
-        calls = caller.calls.iter().any(|it| it.service == spec.name);
-        asked.caller = caller.name;
-    }
     let say = Say::new(&spec.callers, spec.policy.as_ref());
-    Ok(match verdict(&say, &asked) {
-        (Exit::Done, _) if !calls => {
-            let (caller, name) = (&asked.caller, &spec.name);
+    if caller == policy::OUTSIDE {
+        return Ok(verdict(&say, caller, request));
+    }
+    let caller = of(app, caller).await?;
+    Ok(match verdict(&say, &caller.name, request) {
+        (Exit::Done, _) if !caller.calls.iter().any(|it| it.service == spec.name) => {
+            let (caller, name) = (&caller.name, &spec.name);
             let why = format!("'{name}' would let it, but '{caller}' has no --calls {name}");
             (Exit::Denied, format!("refused: {why}"))
         }
@@ -292,36 +261,30 @@ async fn why(app: &App<'_>, service: &str, mut asked: Asked) -> Result<(Exit, St
 }
 
 /// What a file says to a request, whatever else the service has.
-fn tested(permissions: Vec<Permission>, asked: &Asked) -> (Exit, String) {
+fn tested(permissions: Vec<Permission>, caller: &str, request: &Request) -> Verdict {
     let policy = AccessPolicy {
         permissions,
         audit: false,
     };
     let say = Say::new(&[], Some(&policy));
-    let caller = &asked.caller;
     if caller != policy::OUTSIDE && !say.names(caller) {
-        let why = format!(
-            "no permission names '{caller}': it may send anything if the service has it in --allow-from, and otherwise nothing"
-        );
-        return (Exit::Denied, why);
+        let why = "it may send anything if the service has it in --allow-from, and otherwise nothing";
+        return (Exit::Denied, format!("no permission names '{caller}': {why}"));
     }
-    verdict(&say, asked)
+    verdict(&say, caller, request)
 }
 
-/// What becomes of a request, and why.
-fn verdict(say: &Say, asked: &Asked) -> (Exit, String) {
-    let Asked {
-        caller,
-        method,
-        path,
-        port,
-    } = asked;
+/// Whether a request is allowed, as an exit code, and why.
+type Verdict = (Exit, String);
+
+fn verdict(say: &Say, caller: &str, request: &Request) -> Verdict {
+    let Request { method, path, port } = request;
     let whole = method == policy::CONNECT;
     let place = match whole {
         true => path.clone(),
         false => policy::place(port.unwrap_or(0), false),
     };
-    let access = match caller.as_str() {
+    let access = match caller {
         policy::OUTSIDE => say.outside(&place),
         caller => say.access(caller, &place),
     };
@@ -400,11 +363,8 @@ async fn suggest(app: &mut App<'_>, service: String) -> Result<(), Refusal> {
             "'{caller}' said something else than HTTP on port {port}, too: that is left out, since a permission for it lets any request"
         ));
     }
-    if permissions
-        .iter()
-        .flat_map(|it| &it.allow)
-        .any(|it| it == policy::OUTSIDE)
-    {
+    let mut allowed = permissions.iter().flat_map(|it| &it.allow);
+    if allowed.any(|it| it == policy::OUTSIDE) {
         app.say("published ports take only what permissions for '@outside' let: without any, they take everything");
     }
     for missing in &answer.missing {
@@ -425,10 +385,8 @@ fn suggested(service: &str, seen: &[SeenCall]) -> Vec<Permission> {
             "" => policy::OUTSIDE,
             caller => caller,
         };
-        callers
-            .entry((resource, method))
-            .or_default()
-            .insert(caller.to_owned());
+        let allowed = callers.entry((resource, method)).or_default();
+        allowed.insert(caller.to_owned());
     }
     let permission = |((resource, method), allow): (_, BTreeSet<String>)| Permission {
         method,
@@ -477,17 +435,9 @@ mod tests {
         let [caller, method, path] = line.split(' ').collect::<Vec<_>>()[..] else {
             panic!("three words");
         };
-        let [caller, method, path] = [caller, method, path].map(str::to_owned);
+        let [method, path] = [method, path].map(str::to_owned);
         let port = None;
-        verdict(
-            say,
-            &Asked {
-                caller,
-                method,
-                path,
-                port,
-            },
-        )
+        verdict(say, caller, &Request { method, path, port })
     }
 
     #[test]
@@ -543,8 +493,7 @@ mod tests {
             1,
         );
         let permissions = parse("policy.json", &text).expect("permissions");
-        let asked = |caller: &str, port| Asked {
-            caller: caller.into(),
+        let asked = |port| Request {
             method: "PUT".into(),
             path: "/x".into(),
             port,
@@ -570,7 +519,7 @@ mod tests {
                 "no permission names 'billing': it may send anything if",
             ),
         ] {
-            let (said, because) = tested(permissions.clone(), &asked(caller, port));
+            let (said, because) = tested(permissions.clone(), caller, &asked(port));
             assert!(
                 said == exit && because.starts_with(why),
                 "{caller} {port:?}: {because}"

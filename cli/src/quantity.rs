@@ -72,28 +72,21 @@ pub fn duration(text: &str) -> Result<Duration, Refusal> {
     let mut nanos: u128 = 0;
     while !rest.is_empty() {
         let (number, after) = leading_number(rest).ok_or_else(|| refuse("has no number where one is due"))?;
-        let end = after
-            .find(|c: char| c.is_ascii_digit() || c == '.')
-            .unwrap_or(after.len());
+        let end = after.find(is_of_number).unwrap_or(after.len());
         let (unit, next) = after.split_at(end);
-        let (_, scale) = TIMES
-            .iter()
-            .find(|(name, _)| *name == unit)
-            .ok_or_else(|| refuse("needs a unit after each number: ns, us, ms, s, m, h or d"))?;
-        nanos = nanos.saturating_add(number.scaled(*scale));
+        let no_unit = || refuse("needs a unit after each number: ns, us, ms, s, m, h or d");
+        nanos = nanos.saturating_add(number.scaled(scale(TIMES, unit).ok_or_else(no_unit)?));
         rest = next;
     }
     if text.is_empty() {
         return Err(refuse("is empty"));
     }
-    let seconds = u64::try_from(nanos / 1_000_000_000).map_err(|_| refuse("is too long"))?;
-    let subsecond = u32::try_from(nanos % 1_000_000_000).map_err(|_| refuse("is too long"))?;
-    let value = Duration::new(seconds, subsecond);
-    if value > LONGEST {
-        Err(refuse("is longer than a century"))
-    } else {
-        Ok(value)
+    if nanos > Duration::MAX.as_nanos() {
+        return Err(refuse("is too long"));
     }
+    let value = u64::try_from(nanos).ok().map(Duration::from_nanos);
+    let value = value.filter(|it| *it <= LONGEST);
+    value.ok_or_else(|| refuse("is longer than a century"))
 }
 
 /// [`duration`] in milliseconds.
@@ -105,21 +98,21 @@ pub(crate) fn in_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// The number, unless it is 0, which a spec has for a value that is not set.
+pub(crate) fn above_0(number: impl Into<u64>) -> Option<u64> {
+    Some(number.into()).filter(|it| *it > 0)
+}
+
 /// Reads `512m`, `2g`, `1.5GiB` or a plain number of bytes.
 pub fn size(text: &str) -> Result<u64, Refusal> {
     let help = "write it like 512m, 2g, 1.5g or 4096";
     let refuse = |why: &str| Refusal::new(Code::BadQuantity, "size", format!("'{text}' {why}"), help);
     let (number, unit) = leading_number(text).ok_or_else(|| refuse("does not start with a number"))?;
     let unit = unit.to_ascii_lowercase();
-    let prefix = unit
-        .strip_suffix("ib")
-        .or_else(|| unit.strip_suffix('b'))
-        .unwrap_or(&unit);
-    let (_, scale) = SIZES
-        .iter()
-        .find(|(name, _)| *name == prefix)
-        .ok_or_else(|| refuse("has an unknown unit; there are b, k, m, g and t"))?;
-    u64::try_from(number.scaled(*scale)).map_err(|_| refuse("is too large"))
+    let prefix = unit.strip_suffix("ib").or(unit.strip_suffix('b'));
+    let scale = scale(SIZES, prefix.unwrap_or(&unit));
+    let scale = scale.ok_or_else(|| refuse("has an unknown unit; there are b, k, m, g and t"))?;
+    u64::try_from(number.scaled(scale)).map_err(|_| refuse("is too large"))
 }
 
 /// The same as the value of a flag.
@@ -153,21 +146,25 @@ impl Decimal {
     }
 }
 
+fn scale(units: &[(&str, u128)], unit: &str) -> Option<u128> {
+    units.iter().find(|(name, _)| *name == unit).map(|it| it.1)
+}
+
+fn is_of_number(c: char) -> bool {
+    c.is_ascii_digit() || c == '.'
+}
+
 fn leading_number(text: &str) -> Option<(Decimal, &str)> {
-    let end = text
-        .find(|c: char| !c.is_ascii_digit() && c != '.')
-        .unwrap_or(text.len());
+    let end = text.find(|c| !is_of_number(c)).unwrap_or(text.len());
     let (number, rest) = text.split_at(end);
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let empty = whole.is_empty() && fraction.is_empty();
     if empty || whole.len() > DIGITS || fraction.len() > DIGITS || fraction.contains('.') {
         return None;
     }
-    let digits = format!("{whole}{fraction}").parse().ok()?;
-    let fraction_digits = u32::try_from(fraction.len()).ok()?;
     let decimal = Decimal {
-        digits,
-        fraction_digits,
+        digits: format!("{whole}{fraction}").parse().ok()?,
+        fraction_digits: u32::try_from(fraction.len()).ok()?,
     };
     Some((decimal, rest))
 }

@@ -4,19 +4,13 @@ mod convergence;
 pub(crate) mod difference;
 mod ends;
 pub(crate) mod given;
-pub(crate) mod health;
 pub(crate) mod logs;
-mod needs;
-pub(crate) mod process;
-pub(crate) mod reach;
 mod rebalance;
-pub(crate) mod rollout;
-mod shown;
+mod settings;
 mod spec;
+pub(crate) mod value;
 
-use std::cell::Cell;
-
-use bulkhead_proto::object::{Stored as _, before, with_tasks_of};
+use bulkhead_proto::object::{self, Stored as _, before, with_tasks_of};
 use bulkhead_proto::wire::{
     CreateServiceRequest, Kind, ListRequest, Listed, Service, ServiceSpec, ServiceVersion,
     UpdateServiceRequest, UpdateState,
@@ -26,15 +20,14 @@ use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::connection::{Connection, Control, removal};
-use crate::explain;
-use crate::image;
+use crate::noun::{self, Shown};
 use crate::output::{Filters, Listing, Row, text};
 use crate::refusal::{Code, Exit, Refusal};
-use crate::task;
 use crate::wait::{self, Patience};
+use crate::{explain, image, task};
 
-pub(crate) use shown::json as spec_json;
-pub(crate) use spec::defaults;
+pub(crate) use settings::{health_json, json as spec_json};
+pub(crate) use spec::{defaults, set_image};
 
 /// Times that an update is made again on top of what the cluster itself changed meanwhile.
 const REBASES: usize = 5;
@@ -87,7 +80,7 @@ pub(crate) enum ServiceVerb {
     /// Sets how many replicas services have
     Scale {
         /// SERVICE=REPLICAS
-        #[arg(required = true, value_name = "SERVICE=REPLICAS", value_parser = spec::scale)]
+        #[arg(required = true, value_name = "SERVICE=REPLICAS", value_parser = value::scale)]
         targets: Vec<(String, u32)>,
         #[command(flatten)]
         waiting: Waiting,
@@ -155,29 +148,10 @@ pub(crate) struct Update {
 
 pub(crate) async fn run(verb: ServiceVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
     match verb {
-        ServiceVerb::Create(create) => return self::create(*create, app).await,
-        ServiceVerb::Update(update) => {
-            let mut connection = app.connect()?;
-            if let Some(image) = update.changes.image() {
-                image::provide(&mut app.progress(), &mut connection, image).await?;
-            }
-            let still_named = Cell::default();
-            let change = |spec: &mut ServiceSpec| {
-                update.changes.apply(spec)?;
-                still_named.set(update.changes.still_named(spec));
-                Ok(())
-            };
-            let name = apply(&mut connection, &update.service, &change).await?;
-            for caller in still_named.take() {
-                app.say(&format!(
-                    "'{caller}' can still call: 'bulkhead policy show {name}' has permissions for it"
-                ));
-            }
-            return settle(app, &mut connection, &[name], update.waiting).await;
-        }
+        ServiceVerb::Create(flags) => return create(*flags, app).await,
+        ServiceVerb::Update(flags) => return Box::pin(update(*flags, app)).await,
         ServiceVerb::Rollback { service, to, waiting } => {
-            let mut connection = app.connect()?;
-            let service: Service = connection.get(&service).await?;
+            let service: Service = app.connect()?.get(&service).await?;
             let older = back(&service, to)?;
             let change = |spec: &mut ServiceSpec, ()| *spec = with_tasks_of(spec, &older);
             return change_each(app, vec![(text::id(&service.id), ())], change, waiting).await;
@@ -195,16 +169,9 @@ pub(crate) async fn run(verb: ServiceVerb, app: &mut App<'_>) -> Result<Exit, Re
         ServiceVerb::Scale { targets, waiting } => {
             return change_each(app, targets, |spec, replicas| spec.replicas = replicas, waiting).await;
         }
-        ServiceVerb::Ls { filters } => list(app, &all(app).await?, &filters)?,
+        ServiceVerb::Ls { filters } => noun::ls::<Service>(app, &filters).await?,
         ServiceVerb::Ps { services, filters } => ps(app, services, &filters).await?,
-        ServiceVerb::Inspect { services } => {
-            let mut connection = app.connect()?;
-            let mut found = Vec::new();
-            for selector in &services {
-                found.push(json(&one(&mut connection, selector).await?));
-            }
-            app.inspect(&found)?;
-        }
+        ServiceVerb::Inspect { services } => noun::inspect::<Service>(app, &services).await?,
         ServiceVerb::Logs(logs) => return logs::run(logs, app).await,
         ServiceVerb::Exec(exec) => return crate::exec::run(exec, app).await,
         ServiceVerb::Rm { services, waiting } => return rm(app, services, waiting).await,
@@ -216,23 +183,31 @@ pub(crate) async fn run(verb: ServiceVerb, app: &mut App<'_>) -> Result<Exit, Re
 async fn create(create: spec::Create, app: &mut App<'_>) -> Result<Exit, Refusal> {
     let waiting = create.waiting;
     let spec = create.spec()?;
-    let place = format!("service {}", spec.name);
-    let request = CreateServiceRequest {
-        request_id: text::new_id().to_vec(),
-        service_id: text::new_id().to_vec(),
-        spec: Some(spec.clone()),
-    };
     let mut connection = app.connect()?;
     image::provide(&mut app.progress(), &mut connection, &spec.image_name).await?;
-    let answer = connection
-        .change(&place, request, Control::create_service)
-        .await?;
+    let id = send_new(&mut connection, &spec).await?;
     // Before the wait: who stops waiting has the id.
-    app.print(&format!("{}\n", text::id(&answer.id)))?;
+    app.print(&format!("{}\n", text::id(&id)))?;
     wait_for(app, &mut connection, &[spec.name], waiting).await
 }
 
-/// Changes services one after the other, and waits for all of them.
+async fn update(update: Update, app: &mut App<'_>) -> Result<Exit, Refusal> {
+    let mut connection = app.connect()?;
+    if let Some(image) = &update.changes.image {
+        image::provide(&mut app.progress(), &mut connection, image).await?;
+    }
+    let spec = apply(&mut connection, &update.service, |it| update.changes.apply(it)).await?;
+    for caller in update.changes.still_named(&spec) {
+        let command = format!("bulkhead policy show {}", spec.name);
+        app.say(&format!(
+            "'{caller}' can still call: '{command}' has permissions for it"
+        ));
+    }
+    app.print(&format!("{}\n", spec.name))?;
+    wait_for(app, &mut connection, &[spec.name], update.waiting).await
+}
+
+/// Changes services one after the other, prints their names, and waits for all of them.
 async fn change_each<T: Copy>(
     app: &mut App<'_>,
     services: Vec<(String, T)>,
@@ -246,22 +221,10 @@ async fn change_each<T: Copy>(
             change(spec, *to);
             Ok(())
         };
-        names.push(apply(&mut connection, selector, &change).await?);
+        names.push(apply(&mut connection, selector, change).await?.name);
     }
-    settle(app, &mut connection, &names, waiting).await
-}
-
-/// Prints what was changed, and waits for it.
-async fn settle(
-    app: &mut App<'_>,
-    connection: &mut Connection,
-    names: &[String],
-    waiting: Waiting,
-) -> Result<Exit, Refusal> {
-    for name in names {
-        app.print(&format!("{name}\n"))?;
-    }
-    wait_for(app, connection, names, waiting).await
+    app.print(&format!("{}\n", names.join("\n")))?;
+    wait_for(app, &mut connection, &names, waiting).await
 }
 
 /// Prints the id of a secret or config that took the place of another one, and waits until the services that use it have moved on.
@@ -293,15 +256,9 @@ pub(crate) async fn moved_on(
     }
     let help = "the cluster goes on: 'bulkhead service ls' shows how far it is";
     let all: Vec<Listed> = wait::bounded(waiting.patience, "the services", help, moved).await?;
-    let names: Vec<String> = all
-        .iter()
-        .filter(|it| uses(new, &spec_of(it)))
-        .map(name_of)
-        .collect();
-    match names.is_empty() {
-        true => Ok(Exit::Done),
-        false => wait_for(app, connection, &names, waiting).await,
-    }
+    let users = all.iter().map(spec_of).filter(|it| uses(new, it));
+    let names: Vec<String> = users.map(|it| it.name).collect();
+    wait_for(app, connection, &names, waiting).await
 }
 
 /// Waits until services run.
@@ -311,54 +268,58 @@ pub(crate) async fn wait_for(
     names: &[String],
     waiting: Waiting,
 ) -> Result<Exit, Refusal> {
-    if waiting.detach {
+    let Some(first) = names.first().filter(|_| !waiting.detach) else {
         return Ok(Exit::Done);
-    }
+    };
     let place = format!("service {}", names.join(", "));
-    let first = names.first().map_or("", String::as_str);
     let help =
         format!("the cluster goes on: 'bulkhead service ps {first}' shows how far it is, 'explain' why");
     let mut progress = app.progress();
-    let all = async {
-        convergence::wait(connection, names, &mut progress).await?;
-        Ok(Exit::Done)
-    };
+    let all = convergence::wait(connection, names, &mut progress);
     wait::bounded(waiting.patience, &place, &help, all).await
 }
 
-/// Changes a service's spec as it is now; answers its name. The cluster itself writes to a service while it updates,
+/// Creates a service, and returns its id.
+pub(crate) async fn send_new(connection: &mut Connection, spec: &ServiceSpec) -> Result<Vec<u8>, Refusal> {
+    let request = CreateServiceRequest {
+        request_id: text::new_id().to_vec(),
+        service_id: text::new_id().to_vec(),
+        spec: Some(spec.clone()),
+    };
+    let place = format!("service {}", spec.name);
+    let created = connection.change(&place, request, Control::create_service);
+    Ok(created.await?.id)
+}
+
+/// Changes the newest spec of a service, and returns the changed spec. The cluster itself writes to a service while it updates,
 /// so a change that lost the race is made again on top.
 pub(crate) async fn apply(
     connection: &mut Connection,
     selector: &str,
-    change: &dyn Fn(&mut ServiceSpec) -> Result<(), Refusal>,
-) -> Result<String, Refusal> {
+    change: impl Fn(&mut ServiceSpec) -> Result<(), Refusal>,
+) -> Result<ServiceSpec, Refusal> {
     let place = format!("service {selector}");
-    let mut tries = 0;
+    let mut tries = 1;
     loop {
         let service: Service = connection.get(selector).await?;
-        let mut spec = newest(&service.versions);
+        let mut spec = newest(&service);
         change(&mut spec)?;
-        let name = spec.name.clone();
         let request = UpdateServiceRequest {
             request_id: text::new_id().to_vec(),
             selector: text::id(&service.id),
-            spec: Some(spec),
+            spec: Some(spec.clone()),
             version: service.meta.as_ref().map_or(0, |m| m.version),
         };
-        let answer = connection.change(&place, request, Control::update_service).await;
-        tries += 1;
-        match answer {
-            Ok(_) => return Ok(name),
-            Err(refusal) if refusal.code() == Code::Conflict && tries < REBASES => {}
-            Err(refusal) => return Err(refusal),
+        match connection.change(&place, request, Control::update_service).await {
+            Err(refusal) if refusal.code() == Code::Conflict && tries < REBASES => tries += 1,
+            answer => return answer.map(|_| spec),
         }
     }
 }
 
 /// The spec with this number, or the one before the newest.
 fn back(service: &Service, to: Option<u64>) -> Result<ServiceSpec, Refusal> {
-    let place = format!("service {}", newest(&service.versions).name);
+    let place = format!("service {}", newest(service).name);
     let state = service.update.as_ref().map(|it| it.state());
     if to.is_none() && state == Some(UpdateState::RolledBack) {
         let why = "it went back by itself, since the spec before this one failed";
@@ -403,28 +364,23 @@ async fn history(app: &mut App<'_>, selector: &str, filters: &Filters) -> Result
     app.list(listing, filters)
 }
 
-fn newest(versions: &[ServiceVersion]) -> ServiceSpec {
-    versions.last().and_then(|v| v.spec.clone()).unwrap_or_default()
+/// The spec that a service should have now.
+pub(crate) fn newest(service: &Service) -> ServiceSpec {
+    object::newest(service).cloned().unwrap_or_default()
 }
 
-/// The tasks of a service, or of all, ended ones too.
-pub(crate) async fn tasks(connection: &mut Connection, service: &str) -> Result<Vec<Listed>, Refusal> {
-    let request = ListRequest {
+/// Asks for the tasks of a service, ended ones too; for those of all services if the name is empty.
+pub(crate) fn tasks(service: &str) -> ListRequest {
+    ListRequest {
         service: service.to_owned(),
         all: true,
         ..ListRequest::of(Kind::Task)
-    };
-    connection.list(request).await
+    }
 }
 
 /// Lists the tasks of services.
 pub(crate) async fn ps(app: &mut App<'_>, services: Vec<String>, filters: &Filters) -> Result<(), Refusal> {
-    let request = |service| ListRequest {
-        service,
-        all: true,
-        ..ListRequest::of(Kind::Task)
-    };
-    task::print(app, services.into_iter().map(request), filters).await
+    task::print(app, services.iter().map(|it| tasks(it)), filters).await
 }
 
 /// Removes services. Their names are free once their tasks have ended.
@@ -434,21 +390,18 @@ pub(crate) async fn rm(app: &mut App<'_>, services: Vec<String>, waiting: Waitin
     for selector in services {
         let place = format!("service {selector}");
         let service: Service = connection.get(&selector).await?;
-        connection
-            .remove(&place, removal(Kind::Service, &service.id))
-            .await?;
+        let request = removal(Kind::Service, &service.id);
+        connection.remove(&place, request).await?;
         ids.push(text::id(&service.id));
         app.print(&format!("{}\n", text::id(&service.id)))?;
     }
     if waiting.detach {
         return Ok(Exit::Done);
     }
+    let is_gone = |it: Refusal| it.code() == Code::NotFound;
     let gone = async {
         for id in &ids {
-            while !one(&mut connection, id)
-                .await
-                .is_err_and(|it| it.code() == Code::NotFound)
-            {
+            while !connection.one(Service::ABOUT, id).await.is_err_and(is_gone) {
                 tokio::time::sleep(wait::POLL).await;
             }
         }
@@ -458,102 +411,78 @@ pub(crate) async fn rm(app: &mut App<'_>, services: Vec<String>, waiting: Waitin
     wait::bounded(waiting.patience, "the removal", help, gone).await
 }
 
-/// The one service that a selector names.
-pub(crate) async fn one(connection: &mut Connection, selector: &str) -> Result<Listed, Refusal> {
-    connection.one(Service::ABOUT, selector).await
-}
-
 /// All services.
 pub(crate) async fn all(app: &App<'_>) -> Result<Vec<Listed>, Refusal> {
     app.connect()?.list(ListRequest::of(Kind::Service)).await
 }
 
-/// The spec that a service should have now.
+/// [`newest`] of a service in a list.
 pub(crate) fn spec_of(summary: &Listed) -> ServiceSpec {
-    summary
-        .of::<Service>()
-        .map(|it| newest(&it.versions))
-        .unwrap_or_default()
+    summary.of().map(newest).unwrap_or_default()
 }
 
-/// Its name.
-pub(crate) fn name_of(summary: &Listed) -> String {
-    spec_of(summary).name
-}
+impl Shown for Service {
+    const HEADERS: &[&str] = &["ID", "NAME", "REPLICAS", "IMAGE", "UPDATE", "URLS"];
+    const KEYS: &[&str] = &["id", "name", "image", "update"];
 
-/// Prints services.
-pub(crate) fn list(app: &mut App<'_>, services: &[Listed], filters: &Filters) -> Result<(), Refusal> {
-    // The whole of a spec is much to write down for a table that does not show it.
-    let is_table = app.prints_table(filters);
-    let row = |summary: &Listed| {
-        let service = summary.of::<Service>().cloned().unwrap_or_default();
-        let spec = newest(&service.versions);
-        let id = text::id(&service.id);
-        Row {
-            cells: vec![
-                app.id_cell(&id),
-                spec.name.clone(),
-                match summary.done {
-                    0 => format!("{}/{}", summary.running, summary.desired),
-                    done => format!("{}/{}, {done} done", summary.running, summary.desired),
-                },
-                spec.image_name.clone(),
-                match summary.next_run {
-                    0 => update_state(summary).into(),
-                    at => format!("runs {}", text::distance(at, text::now_ms())),
-                },
-                summary.urls.join(" "),
-            ],
+    fn cells(&self, more: &Listed, app: &App<'_>) -> Vec<String> {
+        let spec = newest(self);
+        let replicas = match more.done {
+            0 => format!("{}/{}", more.running, more.desired),
+            done => format!("{}/{}, {done} done", more.running, more.desired),
+        };
+        let update = match more.next_run {
+            0 => update_state(self).into(),
+            at => format!("runs {}", text::distance(at, text::now_ms())),
+        };
+        let id = app.id_cell(&text::id(&self.id));
+        vec![
             id,
-            json: match is_table {
-                true => json!({ "name": spec.name }),
-                false => json(summary),
-            },
-        }
-    };
-    let listing = Listing {
-        headers: &["ID", "NAME", "REPLICAS", "IMAGE", "UPDATE", "URLS"],
-        keys: &["id", "name", "image", "update"],
-        rows: services.iter().map(row).collect(),
-    };
-    app.list(listing, filters)
+            spec.name,
+            replicas,
+            spec.image_name,
+            update,
+            more.urls.join(" "),
+        ]
+    }
+
+    fn title(&self, _: &Listed) -> Value {
+        newest(self).name.into()
+    }
+
+    fn json(&self, more: &Listed) -> Value {
+        let meta = self.meta.clone().unwrap_or_default();
+        let spec = newest(self);
+        let update = self.update.clone().unwrap_or_default();
+        json!({
+            "id": text::id(&self.id),
+            "name": spec.name,
+            "image": spec.image_name,
+            "running": more.running,
+            "desired": more.desired,
+            "done": more.done,
+            "urls": more.urls,
+            "labels": text::labels(&spec.labels),
+            "update": update_state(self),
+            "update_message": update.message,
+            "update_since": text::time(update.since),
+            "version": meta.version,
+            "spec_version": self.versions.last().map_or(0, |v| v.number),
+            "spec": spec_json(&spec),
+            "created_at": text::time(meta.created_at),
+            "updated_at": text::time(meta.updated_at),
+            "updated_by": meta.last_actor,
+            "next_run": text::time(more.next_run),
+        })
+    }
 }
 
-fn update_state(summary: &Listed) -> &'static str {
-    let update = summary.of::<Service>().and_then(|s| s.update.as_ref());
-    match update.map(|u| u.state()).unwrap_or_default() {
+fn update_state(service: &Service) -> &'static str {
+    match service.update.as_ref().map(|it| it.state()).unwrap_or_default() {
         UpdateState::Unspecified => "-",
         UpdateState::Updating => "updating",
         UpdateState::Paused => "paused",
         UpdateState::Completed => "completed",
         UpdateState::RolledBack => "rolled back",
     }
-}
-
-/// A service as scripts read it.
-fn json(summary: &Listed) -> Value {
-    let service = summary.of::<Service>().cloned().unwrap_or_default();
-    let meta = service.meta.clone().unwrap_or_default();
-    let spec = newest(&service.versions);
-    let update = service.update.clone().unwrap_or_default();
-    json!({
-        "id": text::id(&service.id),
-        "name": spec.name,
-        "image": spec.image_name,
-        "running": summary.running,
-        "desired": summary.desired,
-        "done": summary.done,
-        "urls": summary.urls,
-        "labels": text::labels(&spec.labels),
-        "update": update_state(summary),
-        "update_message": update.message,
-        "update_since": text::time(update.since),
-        "version": meta.version,
-        "spec_version": service.versions.last().map_or(0, |v| v.number),
-        "spec": spec_json(&spec),
-        "created_at": text::time(meta.created_at),
-        "updated_at": text::time(meta.updated_at),
-        "updated_by": meta.last_actor,
-        "next_run": text::time(summary.next_run),
-    })
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::wire::PublishedPort;
+use crate::wire::{PublishMode, PublishedPort};
 
 /// A port with its protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -48,6 +48,19 @@ impl PublishedPort {
     /// Its port on the worker, which only one service can have.
     pub fn on_host(&self) -> HostPort {
         HostPort(u32::from(self.udp) << 16 | self.host)
+    }
+
+    /// Its protocol as people write it.
+    pub fn protocol(&self) -> &'static str {
+        if self.udp { "udp" } else { "tcp" }
+    }
+
+    /// Its mode as Docker and stack files write it.
+    pub fn docker_mode(&self) -> &'static str {
+        match self.mode() {
+            PublishMode::Unspecified => "ingress",
+            PublishMode::Host => "host",
+        }
     }
 
     /// The address of the worker on which it answers, where one was chosen.

@@ -4,11 +4,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bulkhead_docker::{Body, Cluster as _, Failure, Query, listed, parts, plain, text as json_text, view};
 use bulkhead_proto::limits;
-use bulkhead_proto::object::{Stored as _, before, newest, with_tasks_of};
+use bulkhead_proto::object::{Stored as _, before, with_tasks_of};
 use bulkhead_proto::wire::{
-    Availability, Config, CreateConfigRequest, CreateServiceRequest, CreateVolumeRequest, DeployStackRequest,
-    Image, Kind, Label, Network, Node, RemoveRequest, Secret, Service, UpdateNodeRequest,
-    UpdateServiceRequest, Volume,
+    Availability, Config, CreateConfigRequest, CreateVolumeRequest, DeployStackRequest, Kind, Label, Network,
+    Node, RemoveRequest, Secret, Service, UpdateNodeRequest, UpdateServiceRequest, Volume,
 };
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, Empty, Limited};
@@ -16,22 +15,14 @@ use hyper::body::Incoming;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
+use super::Operator;
 use super::spec::{self, Described};
-use super::{Operator, failed};
-use crate::connection::{Control, removal};
+use crate::connection::{Connection, Control, removal};
 use crate::output::text;
 use crate::refusal::{Code, Refusal};
-use crate::{config, image as images, secret};
+use crate::{config, image, secret, service};
 
 type Done = Result<(StatusCode, Body), Failure>;
-
-/// Has the cluster change something. `$place` says what.
-macro_rules! change {
-    ($connection:expr, $place:expr, $method:ident, $request:expr) => {{
-        let made = $connection.change(&$place, $request, Control::$method);
-        made.await.map_err(failed)?
-    }};
-}
 
 fn created(answer: &Value) -> Done {
     Ok((StatusCode::CREATED, json_text(answer)))
@@ -53,10 +44,8 @@ pub(super) async fn change(
     query: &Query,
 ) -> Done {
     let method = request.method().clone();
-    let body = Limited::new(request.into_body(), limits::MESSAGE_BYTES)
-        .collect()
-        .await;
-    let body = body.map_err(|error| bad(error.to_string()))?.to_bytes();
+    let body = Limited::new(request.into_body(), limits::MESSAGE_BYTES).collect();
+    let body = body.await.map_err(|error| bad(error.to_string()))?.to_bytes();
     let body: Value = match body.is_empty() {
         true => Value::Null,
         false => serde_json::from_slice(&body).map_err(|error| bad(format!("this is no JSON: {error}")))?,
@@ -83,19 +72,6 @@ pub(super) async fn change(
     }
 }
 
-/// A config with its content.
-pub(super) async fn config(operator: &Operator, selector: &str) -> Result<Config, Refusal> {
-    let (mut connection, selector) = (operator.connection.lock().await, plain(selector));
-    connection.get(&selector).await
-}
-
-/// An image, which is taken from its registry where the cluster does not have it.
-pub(super) async fn image(operator: &Operator, name: &str) -> Result<Image, Refusal> {
-    let mut connection = operator.connection.lock().await;
-    images::provide_silently(&mut connection, name).await?;
-    connection.get(name).await
-}
-
 fn labels(of: &Value) -> Vec<Label> {
     let all = of["Labels"].as_object().into_iter().flatten();
     let label = |(key, value): (&String, &Value)| Label {
@@ -106,34 +82,21 @@ fn labels(of: &Value) -> Vec<Label> {
 }
 
 fn name(of: &Value) -> Result<&str, Failure> {
-    of["Name"]
-        .as_str()
-        .filter(|it| !it.is_empty())
-        .ok_or_else(|| bad("it has no Name"))
+    let name = of["Name"].as_str().filter(|it| !it.is_empty());
+    name.ok_or_else(|| bad("it has no Name"))
 }
 
 async fn create_service(operator: &Operator, body: &Value) -> Done {
     let networks = operator.list(Kind::Network).await?;
     let Described { spec, notes } = spec::read(body, &networks).map_err(bad)?;
     let mut connection = operator.connection.lock().await;
-    images::provide_silently(&mut connection, &spec.image_name)
-        .await
-        .map_err(failed)?;
-    let place = format!("service {}", spec.name);
-    // A service of a stack comes about as 'bulkhead stack deploy' makes it, so that it is one for everybody.
+    image::provide_silently(&mut connection, &spec.image_name).await?;
     let id = match spec.stack.is_empty() {
-        true => {
-            let request = CreateServiceRequest {
-                request_id: text::new_id().to_vec(),
-                service_id: text::new_id().to_vec(),
-                spec: Some(spec),
-            };
-            change!(connection, place, create_service, request).id
-        }
+        true => service::send_new(&mut connection, &spec).await?,
+        // A service of a stack comes about as 'bulkhead stack deploy' makes it, so that it is one for everybody.
         false => {
-            let name = spec.name.clone();
-            let there = connection.one(Service::ABOUT, &name).await;
-            if there.is_ok() {
+            let (name, place) = (spec.name.clone(), format!("service {}", spec.name));
+            if connection.one(Service::ABOUT, &name).await.is_ok() {
                 return Err((StatusCode::CONFLICT, format!("there is a service {name} already")));
             }
             let request = DeployStackRequest {
@@ -142,9 +105,8 @@ async fn create_service(operator: &Operator, body: &Value) -> Done {
                 services: vec![spec],
                 ..Default::default()
             };
-            change!(connection, place, deploy_stack, request);
-            let made: Service = connection.get(&name).await.map_err(failed)?;
-            made.id
+            connection.change(&place, request, Control::deploy_stack).await?;
+            connection.get::<Service>(&name).await?.id
         }
     };
     created(&json!({ "ID": text::id(&id), "Warnings": notes }))
@@ -153,26 +115,20 @@ async fn create_service(operator: &Operator, body: &Value) -> Done {
 async fn update_service(operator: &Operator, selector: &str, body: &Value, query: &Query) -> Done {
     let networks = operator.list(Kind::Network).await?;
     let mut connection = operator.connection.lock().await;
-    let summary = connection.one(Service::ABOUT, &plain(selector)).await;
-    let summary = summary.map_err(failed)?;
+    let summary = connection.one(Service::ABOUT, &plain(selector)).await?;
     let service = summary.of::<Service>().cloned().unwrap_or_default();
-    let current = newest(&service).cloned().unwrap_or_default();
+    let current = service::newest(&service);
     let Described { spec, notes } = if query.option("rollback") == "previous" {
         let older = before(&service).and_then(|it| it.spec.as_ref());
         let older = older.ok_or_else(|| bad("the service has no older spec to go back to"))?;
-        let spec = with_tasks_of(&current, older);
-        Described {
-            spec,
-            notes: Vec::new(),
-        }
+        let (spec, notes) = (with_tasks_of(&current, older), Vec::new());
+        Described { spec, notes }
     } else {
         let shown = view::service(&summary, &());
         spec::changed(&current, &shown["Spec"], body, &networks).map_err(bad)?
     };
     if spec.image_name != current.image_name {
-        images::provide_silently(&mut connection, &spec.image_name)
-            .await
-            .map_err(failed)?;
+        image::provide_silently(&mut connection, &spec.image_name).await?;
     }
     let version = query.option("version").parse();
     let request = UpdateServiceRequest {
@@ -182,7 +138,9 @@ async fn update_service(operator: &Operator, selector: &str, body: &Value, query
         version: version.map_err(|_| bad("the version that it was read from is missing"))?,
     };
     let place = format!("service {}", current.name);
-    change!(connection, place, update_service, request);
+    connection
+        .change(&place, request, Control::update_service)
+        .await?;
     Ok((StatusCode::OK, json_text(&json!({ "Warnings": notes }))))
 }
 
@@ -194,7 +152,7 @@ fn to_store(body: &Value, there: Option<&str>, found: Result<String, Refusal>) -
             StatusCode::CONFLICT,
             format!("there is one called {found} already"),
         )),
-        (Err(refusal), Some(_)) => Err(failed(refusal)),
+        (Err(refusal), Some(_)) => Err(refusal.into()),
         (Err(_), None) => name(body).map(str::to_owned),
     }
 }
@@ -214,9 +172,8 @@ fn data(body: &Value) -> Result<Zeroizing<Vec<u8>>, Failure> {
 /// Another value for a secret that is there replaces the tasks that use it, where Docker would refuse it.
 async fn store_secret(operator: &Operator, body: &Value, there: Option<&str>) -> Done {
     if there.is_some() && body["Data"].is_null() {
-        return Err(bad(
-            "nobody can read a secret's value: to change its labels, send that as well",
-        ));
+        let why = "nobody can read a secret's value: to change its labels, send that as well";
+        return Err(bad(why));
     }
     let value = data(body)?;
     let mut connection = operator.connection.lock().await;
@@ -224,11 +181,14 @@ async fn store_secret(operator: &Operator, body: &Value, there: Option<&str>) ->
     let name = to_store(body, there, found.map(|it| it.name))?;
     let labels = labels(body);
     let id = secret::store(&mut connection, (&name, &labels), &value, there.is_some()).await;
-    stored(&id.map_err(failed)?, there)
+    stored(&id?, there)
 }
 
 async fn store_config(operator: &Operator, body: &Value, there: Option<&str>) -> Done {
-    let found = config(operator, there.map_or_else(|| name(body), Ok)?).await;
+    let mut connection = operator.connection.lock().await;
+    let found: Result<Config, Refusal> = connection
+        .get(&plain(there.map_or_else(|| name(body), Ok)?))
+        .await;
     let request = CreateConfigRequest {
         value: match (&found, body["Data"].is_null()) {
             (Ok(found), true) => found.value.clone(),
@@ -240,8 +200,7 @@ async fn store_config(operator: &Operator, body: &Value, there: Option<&str>) ->
         replace: there.is_some(),
         ..Default::default()
     };
-    let id = config::store(&mut *operator.connection.lock().await, request).await;
-    stored(&id.map_err(failed)?, there)
+    stored(&config::store(&mut connection, request).await?, there)
 }
 
 async fn create_network(operator: &Operator, body: &Value) -> Done {
@@ -255,8 +214,7 @@ async fn create_network(operator: &Operator, body: &Value) -> Done {
         stack: stack.to_owned(),
         ..Default::default()
     };
-    let made = operator.connection.lock().await.create(network).await;
-    let id = made.map_err(failed)?;
+    let id = operator.connection.lock().await.create(network).await?;
     created(&json!({ "Id": text::id(&id), "Warning": "" }))
 }
 
@@ -269,34 +227,29 @@ async fn create_volume(operator: &Operator, body: &Value) -> Done {
         ..Default::default()
     };
     if body["DriverOpts"].as_object().is_some_and(|it| !it.is_empty()) {
-        return Err(bad(
-            "a volume has no options of a driver: it is a folder on one node",
-        ));
+        let why = "a volume has no options of a driver: it is a folder on one node";
+        return Err(bad(why));
     }
     let mut connection = operator.connection.lock().await;
     let place = format!("volume {}", request.name);
-    change!(connection, place, create_volume, request.clone());
-    let made: Volume = connection.get(&request.name).await.map_err(failed)?;
+    connection
+        .change(&place, request.clone(), Control::create_volume)
+        .await?;
+    let made: Volume = connection.get(&request.name).await?;
     created(&view::volume(&made))
 }
 
 async fn update_node(operator: &Operator, selector: &str, body: &Value) -> Done {
     let mut connection = operator.connection.lock().await;
-    let selector = plain(selector);
-    let node: Node = connection.get(&selector).await.map_err(failed)?;
+    let node: Node = connection.get(&plain(selector)).await?;
     let is_manager = node.role() == bulkhead_proto::wire::Role::Manager;
-    if body["Role"]
-        .as_str()
-        .is_some_and(|role| (role == "manager") != is_manager)
-    {
+    if body["Role"].is_string() && (body["Role"] == "manager") != is_manager {
         let why = "a worker stays one: managers come from standbys, see 'bulkhead node promote' and 'demote'";
         return Err((StatusCode::NOT_IMPLEMENTED, why.to_owned()));
     }
     let wanted = labels(body);
-    let gone = node
-        .labels
-        .iter()
-        .filter(|old| !wanted.iter().any(|it| it.key == old.key));
+    let mut gone: Vec<String> = node.labels.into_iter().map(|it| it.key).collect();
+    gone.retain(|key| !wanted.iter().any(|it| it.key == *key));
     let request = UpdateNodeRequest {
         request_id: text::new_id().to_vec(),
         selector: text::id(&node.id),
@@ -307,47 +260,42 @@ async fn update_node(operator: &Operator, selector: &str, body: &Value) -> Done 
             _ => Availability::Unspecified,
         }
         .into(),
-        label_rm: gone.map(|it| it.key.clone()).collect(),
+        label_rm: gone,
         label_add: wanted,
         ..Default::default()
     };
     let place = format!("node {}", node.name);
-    change!(connection, place, update_node, request);
+    connection.change(&place, request, Control::update_node).await?;
     Ok((StatusCode::OK, json_text(&Value::Null)))
 }
 
 async fn remove(operator: &Operator, kind: &str, selector: &str, query: &Query) -> Done {
     let Some(listed) = listed(kind).filter(|it| *it != Kind::Task) else {
-        return Err((
-            StatusCode::NOT_IMPLEMENTED,
-            format!("{kind} cannot be removed here"),
-        ));
+        let why = format!("{kind} cannot be removed here");
+        return Err((StatusCode::NOT_IMPLEMENTED, why));
     };
-    let selector = plain(selector);
-    let noun = kind.trim_end_matches('s');
-    if matches!(listed, Kind::Network | Kind::Secret | Kind::Config) {
-        leave(operator).await?;
-    }
     let mut connection = operator.connection.lock().await;
+    if matches!(listed, Kind::Network | Kind::Secret | Kind::Config) {
+        leave(&mut connection).await?;
+    }
     let request = RemoveRequest {
-        selector: selector.clone(),
+        selector: plain(selector),
         force: query.is_on("force"),
         ..removal(listed, &[])
     };
-    let place = format!("{noun} {selector}");
+    let place = format!("{} {}", kind.trim_end_matches('s'), request.selector);
     match connection.remove(&place, request).await {
         // A stack's network goes with its last service, which may have been quicker.
         Err(refusal) if refusal.code() == Code::NotFound && listed == Kind::Network => nothing(),
-        Err(refusal) => Err(failed(refusal)),
+        Err(refusal) => Err(refusal.into()),
         Ok(_) => nothing(),
     }
 }
 
 /// Waits for services that were asked to go: until then they have their networks and secrets, which clients remove right after them.
-async fn leave(operator: &Operator) -> Result<(), Failure> {
-    let mut connection = operator.connection.lock().await;
+async fn leave(connection: &mut Connection) -> Result<(), Refusal> {
     for _ in 0..LEAVING {
-        let all: Vec<Service> = connection.all().await.map_err(failed)?;
+        let all: Vec<Service> = connection.all().await?;
         if !all.iter().any(|it| it.removing) {
             break;
         }

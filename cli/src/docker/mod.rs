@@ -11,18 +11,20 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use bulkhead_docker::{Body, Cluster, Failure, Query, listed, look, named, parts, serve, text, view};
-use bulkhead_proto::wire::{ClusterStatus, Kind, ListRequest};
+use bulkhead_docker::{Body, Cluster, Failure, Query, listed, look, named, parts, plain, serve, text, view};
+use bulkhead_proto::wire::{ClusterStatus, Image, Kind, ListRequest};
 use bytes::Bytes;
 use clap::Subcommand;
-use futures::stream::{FuturesUnordered, StreamExt as _};
+use futures::stream::{FuturesUnordered, Stream, StreamExt as _};
 use http::{Method, Request, StatusCode};
-use http_body_util::{BodyExt as _, Full};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::Incoming;
 use serde_json::{Value, json};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex;
+use tonic::Status;
 
 use crate::app::App;
 use crate::connection::Connection;
@@ -118,49 +120,57 @@ async fn attend(client: UnixStream, operator: Operator) {
     serve(client, |request| answer(&operator, request)).await;
 }
 
-fn failed(refusal: Refusal) -> Failure {
-    let status = match refusal.code() {
-        Code::NotFound => StatusCode::NOT_FOUND,
-        Code::NameTaken | Code::InUse => StatusCode::CONFLICT,
-        Code::BadField | Code::Invalid | Code::OverLimit | Code::UnknownReference => StatusCode::BAD_REQUEST,
-        Code::Denied => StatusCode::FORBIDDEN,
-        // The words by which Docker's own clients know that somebody was quicker.
-        Code::Conflict => {
-            let why = format!("update out of sequence: {}", refusal.reason());
-            return (StatusCode::INTERNAL_SERVER_ERROR, why);
-        }
-        _ => StatusCode::SERVICE_UNAVAILABLE,
-    };
-    (status, format!("{}; {}", refusal.reason(), refusal.help()))
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Self {
+        let status = match refusal.code() {
+            Code::NotFound => StatusCode::NOT_FOUND,
+            Code::NameTaken | Code::InUse => StatusCode::CONFLICT,
+            Code::BadField | Code::Invalid | Code::OverLimit | Code::UnknownReference => {
+                StatusCode::BAD_REQUEST
+            }
+            Code::Denied => StatusCode::FORBIDDEN,
+            // The words by which Docker's own clients know that somebody was quicker.
+            Code::Conflict => {
+                let why = format!("update out of sequence: {}", refusal.reason());
+                return (StatusCode::INTERNAL_SERVER_ERROR, why);
+            }
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        (status, format!("{}; {}", refusal.reason(), refusal.help()))
+    }
 }
 
 impl Cluster for Operator {
     async fn list(&self, kind: Kind) -> Result<Vec<Value>, Failure> {
-        list(&mut *self.connection.lock().await, kind)
-            .await
-            .map_err(failed)
+        let mut connection = self.connection.lock().await;
+        let status = match kind {
+            Kind::Node => connection.status().await?,
+            _ => ClusterStatus::default(),
+        };
+        let request = ListRequest {
+            all: true,
+            ..ListRequest::of(kind)
+        };
+        let found = connection.list(request).await?;
+        let shown = found.iter().filter_map(|it| view::object(it, &status, &()));
+        Ok(shown.collect())
     }
 
     async fn info(&self) -> Result<Value, Failure> {
-        let status = self.connection.lock().await.status().await.map_err(failed)?;
+        let status = self.connection.lock().await.status().await?;
         Ok(view::info(&status, &self.list(Kind::Node).await?))
     }
 }
 
-async fn list(connection: &mut Connection, kind: Kind) -> Result<Vec<Value>, Refusal> {
-    let status = match kind {
-        Kind::Node => connection.status().await?,
-        _ => ClusterStatus::default(),
-    };
-    let request = ListRequest {
-        all: true,
-        ..ListRequest::of(kind)
-    };
-    let found = connection.list(request).await?;
-    Ok(found
-        .iter()
-        .filter_map(|it| view::object(it, &status, &()))
-        .collect())
+/// The body of an answer that goes on as long as a stream of the cluster does. A stream that breaks just ends: Docker's API cannot
+/// report an error after the answer has begun.
+fn streamed<T: Send + 'static>(
+    from: impl Stream<Item = Result<T, Status>> + Send + 'static,
+    write: impl Fn(T) -> Vec<u8> + Send + 'static,
+) -> Body {
+    let frames =
+        tokio_stream::StreamExt::map_while(from, move |it| Some(Ok(Frame::data(write(it.ok()?).into()))));
+    StreamBody::new(frames).boxed_unsync()
 }
 
 async fn answer(operator: &Operator, request: Request<Incoming>) -> Result<(StatusCode, Body), Failure> {
@@ -175,21 +185,17 @@ async fn answer(operator: &Operator, request: Request<Incoming>) -> Result<(Stat
     }
     let body = match parts(&path)[..] {
         ["_ping"] => Full::new(Bytes::from_static(b"OK")).boxed_unsync(),
-        ["events"] => events::follow(&operator.connection, &query)
-            .await
-            .map_err(failed)?,
+        ["events"] => events::follow(&mut *operator.connection.lock().await, query).await?,
         [kind @ ("services" | "tasks"), selector, "logs"] => {
             let kind = listed(kind).expect("it is one of them");
             let found = named(operator.list(kind).await?, selector);
             let found = found.ok_or_else(|| (StatusCode::NOT_FOUND, format!("there is no {selector}")))?;
-            logs::follow(&operator.connection, &found, &query)
-                .await
-                .map_err(failed)?
+            logs::follow(&mut *operator.connection.lock().await, &found, query).await?
         }
         ["configs", selector] => {
             // One that is asked for by itself comes with its content.
-            let config = change::config(operator, selector).await.map_err(failed)?;
-            text(&view::config(&config))
+            let mut connection = operator.connection.lock().await;
+            text(&view::config(&connection.get(&plain(selector)).await?))
         }
         ["distribution", .., "json"] => text(&distribution(operator, &path).await?),
         _ => text(&look(operator, &path, &query).await?),
@@ -199,14 +205,13 @@ async fn answer(operator: &Operator, request: Request<Incoming>) -> Result<(Stat
 
 /// What a name of an image stands for, which Docker's own command asks before it creates a service.
 async fn distribution(operator: &Operator, path: &str) -> Result<Value, Failure> {
-    let name = path
-        .split_once("/distribution/")
-        .and_then(|(_, it)| it.strip_suffix("/json"));
-    let name = bulkhead_docker::plain(name.unwrap_or_default());
-    let short = name
-        .trim_start_matches("docker.io/")
-        .trim_start_matches("library/");
-    let image = change::image(operator, short).await.map_err(failed)?;
+    let (_, rest) = path.split_once("/distribution/").unwrap_or_default();
+    let name = plain(rest.strip_suffix("/json").unwrap_or_default());
+    let name = name.trim_start_matches("docker.io/");
+    let name = name.trim_start_matches("library/");
+    let mut connection = operator.connection.lock().await;
+    crate::image::provide_silently(&mut connection, name).await?;
+    let image: Image = connection.get(name).await?;
     Ok(json!({
         "Descriptor": {
             "mediaType": "application/vnd.oci.image.manifest.v1+json",

@@ -5,7 +5,8 @@ use bulkhead_docker::{named, view};
 use bulkhead_proto::wire::{PublishedPort, ServiceSpec};
 use serde_json::{Map, Value, json};
 
-use crate::stack::{self, some};
+use crate::service::set_image;
+use crate::stack::{self, without_empty};
 
 /// A service that Docker described.
 pub(super) struct Described {
@@ -53,10 +54,7 @@ pub(super) fn changed(
         shm_bytes capabilities_added capabilities_dropped networks global most_per_node forced spread host_folders resources host_network);
     keep_unsaid(current, &mut spec);
     if after.image_name != before.image_name {
-        // The manager finds out what the name stands for.
-        spec.image_name = after.image_name;
-        spec.image_id.clear();
-        spec.image_digest.clear();
+        set_image(&mut spec, &after.image_name);
     }
     Ok(Described { spec, notes })
 }
@@ -90,14 +88,13 @@ fn forget_equal(one: &mut Value, other: &mut Value, kept: &[&str]) {
     let (Some(one), Some(other)) = (one.as_object_mut(), other.as_object_mut()) else {
         return;
     };
-    let same = one.iter().filter(|(key, value)| other.get(*key) == Some(value));
-    let same = same
-        .map(|(key, _)| key.clone())
-        .filter(|key| !kept.contains(&&**key));
-    for key in same.collect::<Vec<_>>() {
-        one.remove(&key);
-        other.remove(&key);
-    }
+    one.retain(|key, value| {
+        let is_forgotten = other.get(key) == Some(value) && !kept.contains(&&**key);
+        if is_forgotten {
+            other.remove(key);
+        }
+        !is_forgotten
+    });
 }
 
 /// What Docker has in nanoseconds.
@@ -124,7 +121,7 @@ fn plain(of: &Value) -> Value {
         }
         (plain, if is_time { time(value) } else { value.clone() })
     };
-    some(of.as_object().into_iter().flatten().map(entry))
+    without_empty(of.as_object().into_iter().flatten().map(entry).collect())
 }
 
 /// Nanoseconds as a duration; nothing where there are none.
@@ -145,20 +142,19 @@ fn each(list: &Value, one: impl FnMut(&Value) -> Value) -> Value {
 fn amounts(amounts: &Value) -> Value {
     let cpus = amounts["NanoCPUs"].as_f64().filter(|it| *it > 0.0);
     let counted = |it: &Value| json!({ "discrete_resource_spec": plain(&it["DiscreteResourceSpec"]) });
-    some([
-        ("cpus", cpus.map(|it| format!("{:.3}", it / 1e9)).into()),
-        ("memory", amounts["MemoryBytes"].clone()),
-        ("pids", amounts["Pids"].clone()),
-        ("generic_resources", each(&amounts["GenericResources"], counted)),
-    ])
+    without_empty(json!({
+        "cpus": cpus.map(|it| format!("{:.3}", it / 1e9)),
+        "memory": amounts["MemoryBytes"],
+        "pids": amounts["Pids"],
+        "generic_resources": each(&amounts["GenericResources"], counted),
+    }))
 }
 
-fn labels(labels: &Value) -> Value {
-    let all = labels.as_object().into_iter().flatten();
-    let own = all.filter(|(key, _)| !key.starts_with("com.docker.stack."));
-    // Also those without a value.
-    let own = own.map(|(key, value)| (key.clone(), value.clone()));
-    own.collect::<serde_json::Map<_, _>>().into()
+/// The labels that are not Docker's own, also those without a value.
+fn labels(labels: &Value) -> Map<String, Value> {
+    let mut own = labels.as_object().cloned().unwrap_or_default();
+    own.retain(|key, _| !key.starts_with("com.docker.stack."));
+    own
 }
 
 fn deploy(spec: &Value) -> Value {
@@ -172,114 +168,87 @@ fn deploy(spec: &Value) -> Value {
         None => ("replicated", &Value::Null),
     };
     let (resources, placement) = (&template["Resources"], &template["Placement"]);
-    let spread = |it: &Value| some([("spread", it["Spread"]["SpreadDescriptor"].clone())]);
-    let placement = [
-        ("constraints", placement["Constraints"].clone()),
-        ("preferences", each(&placement["Preferences"], spread)),
-        ("max_replicas_per_node", placement["MaxReplicas"].clone()),
-    ];
-    let resources = [
-        ("limits", amounts(&resources["Limits"])),
-        ("reservations", amounts(&resources["Reservations"])),
-    ];
-    some([
-        ("mode", mode.into()),
-        ("replicas", replicas.clone()),
-        ("labels", labels(&spec["Labels"])),
-        ("endpoint_mode", spec["EndpointSpec"]["Mode"].clone()),
-        ("placement", some(placement)),
-        ("resources", some(resources)),
-        ("restart_policy", plain(&template["RestartPolicy"])),
-        ("update_config", plain(&spec["UpdateConfig"])),
-        ("rollback_config", plain(&spec["RollbackConfig"])),
-    ])
+    let spread = |it: &Value| without_empty(json!({ "spread": it["Spread"]["SpreadDescriptor"] }));
+    without_empty(json!({
+        "mode": mode,
+        "replicas": replicas,
+        "labels": labels(&spec["Labels"]),
+        "endpoint_mode": spec["EndpointSpec"]["Mode"],
+        "placement": without_empty(json!({
+            "constraints": placement["Constraints"],
+            "preferences": each(&placement["Preferences"], spread),
+            "max_replicas_per_node": placement["MaxReplicas"],
+        })),
+        "resources": without_empty(json!({ "limits": amounts(&resources["Limits"]), "reservations": amounts(&resources["Reservations"]) })),
+        "restart_policy": plain(&template["RestartPolicy"]),
+        "update_config": plain(&spec["UpdateConfig"]),
+        "rollback_config": plain(&spec["RollbackConfig"]),
+    }))
 }
 
-/// Secrets or configs, which the stack file has under their ids.
-fn files(all: &Value, ids: [&str; 2]) -> (Value, Value) {
-    let mut known = Map::new();
-    let file = |it: &Value| {
-        let mut said = ids.iter().filter_map(|id| it[id].as_str());
-        let id = said.find(|id| !id.is_empty()).unwrap_or_default();
-        known.insert(id.to_owned(), json!({ "external": true, "name": id }));
-        let file = &it["File"];
-        let mode = file["Mode"].as_u64().map(|mode| format!("{mode:04o}"));
-        some([
-            ("source", id.into()),
-            ("target", file["Name"].clone()),
-            ("uid", file["UID"].clone()),
-            ("gid", file["GID"].clone()),
-            ("mode", mode.into()),
-        ])
-    };
-    (each(all, file), known.into())
+/// A secret or config, which is added to those that are `known` to the stack file under its id. `ids` are the keys that can name it.
+fn file(it: &Value, ids: [&str; 2], known: &mut Value) -> Value {
+    let mut said = ids.iter().filter_map(|id| it[id].as_str());
+    let id = said.find(|id| !id.is_empty()).unwrap_or_default();
+    known[id] = json!({ "external": true, "name": id });
+    let file = &it["File"];
+    let mode = file["Mode"].as_u64().map(|mode| format!("{mode:04o}"));
+    without_empty(
+        json!({ "source": id, "target": file["Name"], "uid": file["UID"], "gid": file["GID"], "mode": mode }),
+    )
 }
 
-fn mount(it: &Value, known: &mut Map<String, Value>) -> Value {
+/// A mount, whose volume is added to those that are `known` to the stack file.
+fn mount(it: &Value, known: &mut Value) -> Value {
     let source = it["Source"].as_str().unwrap_or_default();
     let options = &it["VolumeOptions"];
     if !source.is_empty() && it["Type"] != "bind" && it["Type"] != "tmpfs" {
         let driver = &options["DriverConfig"];
-        let volume = [
-            ("driver", driver["Name"].clone()),
-            ("driver_opts", driver["Options"].clone()),
-            ("name", source.into()),
-        ];
-        known.insert(source.to_owned(), some(volume));
+        known[source] = without_empty(
+            json!({ "driver": driver["Name"], "driver_opts": driver["Options"], "name": source }),
+        );
     }
-    some([
-        ("type", it["Type"].clone()),
-        ("source", it["Source"].clone()),
-        ("target", it["Target"].clone()),
-        ("read_only", it["ReadOnly"].clone()),
-        ("volume", some([("nocopy", options["NoCopy"].clone())])),
-        (
-            "tmpfs",
-            some([("size", number(&it["TmpfsOptions"]["SizeBytes"]))]),
-        ),
-    ])
+    without_empty(json!({
+        "type": it["Type"],
+        "source": it["Source"],
+        "target": it["Target"],
+        "read_only": it["ReadOnly"],
+        "volume": without_empty(json!({ "nocopy": options["NoCopy"] })),
+        "tmpfs": without_empty(json!({ "size": number(&it["TmpfsOptions"]["SizeBytes"]) })),
+    }))
 }
 
 fn port(it: &Value) -> Value {
-    some([
-        ("target", it["TargetPort"].clone()),
-        ("published", number(&it["PublishedPort"])),
-        ("protocol", it["Protocol"].clone()),
-        ("mode", it["PublishMode"].clone()),
-    ])
+    without_empty(json!({
+        "target": it["TargetPort"],
+        "published": number(&it["PublishedPort"]),
+        "protocol": it["Protocol"],
+        "mode": it["PublishMode"],
+    }))
 }
 
 /// What of the sandbox it wants to be turned off.
-fn security(privileges: &Value) -> Value {
+fn security(privileges: &Value) -> Vec<&'static str> {
     let off = [
-        (
-            privileges["Seccomp"]["Mode"] == "unconfined",
-            "seccomp=unconfined",
-        ),
-        (
-            privileges["AppArmor"]["Mode"] == "disabled",
-            "apparmor=unconfined",
-        ),
-        (privileges["SELinuxContext"]["Disable"] == true, "label=disable"),
+        (privileges["Seccomp"]["Mode"] == "unconfined").then_some("seccomp=unconfined"),
+        (privileges["AppArmor"]["Mode"] == "disabled").then_some("apparmor=unconfined"),
+        (privileges["SELinuxContext"]["Disable"] == true).then_some("label=disable"),
     ];
-    let off = off.iter().filter(|(is_off, _)| *is_off);
-    off.map(|(_, word)| Value::from(*word)).collect()
+    off.into_iter().flatten().collect()
 }
 
-/// The networks of a service, and what it is in each.
-fn networks(spec: &Value, all: &[Value]) -> (Map<String, Value>, Map<String, Value>) {
-    let mut networks = Map::new();
-    let mut member = Map::new();
+/// The networks of a service with its aliases in each. They are added to those that are `known` to the stack file.
+fn networks(spec: &Value, all: &[Value], known: &mut Value) -> Value {
+    let mut member = json!({});
     let targets = [&spec["TaskTemplate"]["Networks"], &spec["Networks"]];
     for wanted in targets.iter().filter_map(|it| it.as_array()).flatten() {
         let target = wanted["Target"].as_str().unwrap_or_default();
-        let found = named(all.to_vec(), target);
-        let name = found.and_then(|it| it["Name"].as_str().map(str::to_owned));
-        let name = name.unwrap_or_else(|| target.to_owned());
-        networks.insert(name.clone(), json!({ "external": true, "name": name }));
-        member.insert(name, some([("aliases", wanted["Aliases"].clone())]));
+        let found = named(all.to_vec(), target).unwrap_or_default();
+        let name = found["Name"].as_str().unwrap_or(target);
+        known[name] = json!({ "external": true, "name": name });
+        member[name] = without_empty(json!({ "aliases": wanted["Aliases"] }));
     }
-    (networks, member)
+    member
 }
 
 fn document(name: &str, spec: &Value, all_networks: &[Value]) -> Result<Value, String> {
@@ -294,56 +263,43 @@ fn document(name: &str, spec: &Value, all_networks: &[Value]) -> Result<Value, S
         Some((name, _)) if name.rsplit('/').next().is_some_and(|it| it.contains(':')) => name,
         _ => image,
     };
-    let (networks, member) = networks(spec, all_networks);
-    let mut volumes = Map::new();
-    let mounts = each(&container["Mounts"], |it| mount(it, &mut volumes));
-    let (own_secrets, secrets) = files(&container["Secrets"], ["SecretID", "SecretName"]);
-    let (own_configs, configs) = files(&container["Configs"], ["ConfigID", "ConfigName"]);
+    let mut document = json!({});
     let ulimits = container["Ulimits"].as_array().into_iter().flatten();
     let ulimits = ulimits.map(|it| {
         let limits = json!({ "soft": it["Soft"], "hard": it["Hard"] });
         (it["Name"].as_str().unwrap_or_default(), limits)
     });
-    let service = some([
-        ("image", image.into()),
-        ("entrypoint", container["Command"].clone()),
-        ("command", container["Args"].clone()),
-        ("environment", container["Env"].clone()),
-        ("labels", labels(&container["Labels"])),
-        ("working_dir", container["Dir"].clone()),
-        ("user", container["User"].clone()),
-        ("group_add", container["Groups"].clone()),
-        ("hostname", container["Hostname"].clone()),
-        ("init", container["Init"].clone()),
-        ("read_only", container["ReadOnly"].clone()),
-        ("stop_signal", container["StopSignal"].clone()),
-        ("stop_grace_period", time(&container["StopGracePeriod"])),
-        ("dns", container["DNSConfig"]["Nameservers"].clone()),
-        ("sysctls", container["Sysctls"].clone()),
-        ("cap_add", container["CapabilityAdd"].clone()),
-        ("cap_drop", container["CapabilityDrop"].clone()),
-        ("ulimits", some(ulimits)),
-        ("security_opt", security(&container["Privileges"])),
-        (
-            "credential_spec",
-            container["Privileges"]["CredentialSpec"].clone(),
-        ),
-        ("logging", template["LogDriver"].clone()),
-        ("healthcheck", plain(&container["Healthcheck"])),
-        ("volumes", mounts),
-        ("secrets", own_secrets),
-        ("configs", own_configs),
-        ("networks", member.into()),
-        ("ports", each(&spec["EndpointSpec"]["Ports"], port)),
-        ("deploy", deploy(spec)),
-    ]);
-    Ok(some([
-        ("services", json!({ name: service })),
-        ("networks", networks.into()),
-        ("volumes", volumes.into()),
-        ("secrets", secrets),
-        ("configs", configs),
-    ]))
+    document["services"][name] = without_empty(json!({
+        "image": image,
+        "entrypoint": container["Command"],
+        "command": container["Args"],
+        "environment": container["Env"],
+        "labels": labels(&container["Labels"]),
+        "working_dir": container["Dir"],
+        "user": container["User"],
+        "group_add": container["Groups"],
+        "hostname": container["Hostname"],
+        "init": container["Init"],
+        "read_only": container["ReadOnly"],
+        "stop_signal": container["StopSignal"],
+        "stop_grace_period": time(&container["StopGracePeriod"]),
+        "dns": container["DNSConfig"]["Nameservers"],
+        "sysctls": container["Sysctls"],
+        "cap_add": container["CapabilityAdd"],
+        "cap_drop": container["CapabilityDrop"],
+        "ulimits": ulimits.collect::<Value>(),
+        "security_opt": security(&container["Privileges"]),
+        "credential_spec": container["Privileges"]["CredentialSpec"],
+        "logging": template["LogDriver"],
+        "healthcheck": plain(&container["Healthcheck"]),
+        "volumes": each(&container["Mounts"], |it| mount(it, &mut document["volumes"])),
+        "secrets": each(&container["Secrets"], |it| file(it, ["SecretID", "SecretName"], &mut document["secrets"])),
+        "configs": each(&container["Configs"], |it| file(it, ["ConfigID", "ConfigName"], &mut document["configs"])),
+        "networks": networks(spec, all_networks, &mut document["networks"]),
+        "ports": each(&spec["EndpointSpec"]["Ports"], port),
+        "deploy": deploy(spec),
+    }));
+    Ok(without_empty(document))
 }
 
 #[cfg(test)]

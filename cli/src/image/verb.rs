@@ -358,7 +358,7 @@ fn json(image: &Image) -> Value {
             "entrypoint": config.entrypoint, "command": config.command, "environment": config.environment,
             "user": config.user, "working_dir": config.working_dir,
             "volumes": config.volumes, "exposed_ports": config.exposed_ports,
-            "health": service::health::json(config.health.as_ref()),
+            "health": config.health.as_ref().map(service::health_json),
             "stop_signal": match config.stop_signal { 0 => 15, signal => signal },
         },
         "created_at": text::time(image.meta.as_ref().map_or(0, |m| m.created_at)),

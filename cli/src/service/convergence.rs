@@ -4,19 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bulkhead_proto::limits;
-use bulkhead_proto::object::tasks_of;
+use bulkhead_proto::object::Stored as _;
 use bulkhead_proto::wire::{
-    DesiredState, ExplainRequest, ExplainResponse, Listed, Service, ServiceSpec, Task, TaskState, UpdateState,
+    DesiredState, ExplainRequest, ExplainResponse, Listed, Service, Task, TaskState, UpdateState,
 };
 use tokio::time::Instant;
 
 use super::ends::{self, End, Fate};
 use crate::connection::{Connection, Control};
-use crate::explain;
 use crate::output::Progress;
-use crate::refusal::{Code, Refusal};
-use crate::task;
-use crate::wait;
+use crate::refusal::{Code, Exit, Refusal};
+use crate::{explain, task, wait};
 
 /// How often a pending replica is explained.
 const EXPLAIN: Duration = Duration::from_secs(1);
@@ -55,30 +53,28 @@ struct Seen {
     before: Option<BTreeSet<Vec<u8>>>,
     /// Whether it saw an update under way.
     updating: bool,
+    /// Since when a replica has had no node that could ever take it.
+    pending_since: Option<Instant>,
+    /// When it last asked why.
+    explained: Option<Instant>,
 }
 
 /// Judges what is there. `seen` is this command's own clock: those of the nodes may differ from ours.
 fn judge<'a>(summary: &Listed, tasks: &'a [Listed], seen: &mut Seen, now: Instant) -> Look<'a> {
     let service = summary.of::<Service>().cloned().unwrap_or_default();
-    let spec = super::newest(&service.versions);
+    let spec = super::newest(&service);
     let monitor = Duration::from_millis(spec.update.map_or(0, |u| u.monitor_ms));
     let mut lines = Vec::new();
     let slots = by_slot(tasks);
     let before = seen.before.get_or_insert_with(|| {
         let tasks = slots.values().flatten().map(|(task, _)| *task);
-        tasks
-            .filter(|it| ends::ended(it))
-            .map(|it| it.id.clone())
-            .collect()
+        let ended = tasks.filter(|it| ends::ended(it));
+        ended.map(|it| it.id.clone()).collect()
     });
     let (mut settled, mut pending, mut fails) = (0, false, None);
     // Which numbers the replicas of a global service have, follows from its nodes.
     let wanted: Vec<u32> = match spec.global {
-        true => slots
-            .iter()
-            .filter(|(_, all)| is_wanted(all))
-            .map(|(slot, _)| *slot)
-            .collect(),
+        true => slots.keys().copied().filter(|it| is_wanted(&slots[it])).collect(),
         false => (1..=spec.replicas).collect(),
     };
     for slot in wanted {
@@ -96,15 +92,10 @@ fn judge<'a>(summary: &Listed, tasks: &'a [Listed], seen: &mut Seen, now: Instan
             }
             Some((task, summary)) => {
                 let status = task.status.clone().unwrap_or_default();
-                let place = match summary.node_name.as_str() {
-                    "" => String::new(),
-                    node => format!(" on {node}"),
-                };
-                let mut line = format!("{}{place}", task::state(task.status.as_ref()));
+                let mut line = format!("{}{}", task::state(task.status.as_ref()), ends::on_node(summary));
                 if status.state() == TaskState::Running && task.desired() == DesiredState::Running {
                     let since = *seen.running.entry(task.id.clone()).or_insert(now);
-                    let current = summary.spec.as_ref().is_none_or(|s| same_template(s, &spec));
-                    if !current {
+                    if !ends::is_current(summary, &spec) {
                         line.push_str(", to be replaced");
                     } else if now - since >= monitor {
                         settled += 1;
@@ -113,11 +104,9 @@ fn judge<'a>(summary: &Listed, tasks: &'a [Listed], seen: &mut Seen, now: Instan
                     }
                 }
                 pending |= status.state() <= TaskState::Pending;
-                let reason = task::reason(summary);
-                if reason.is_empty() {
-                    line
-                } else {
-                    format!("{line}: {reason}")
+                match task::reason(summary).as_str() {
+                    "" => line,
+                    reason => format!("{line}: {reason}"),
                 }
             }
         };
@@ -134,19 +123,14 @@ fn judge<'a>(summary: &Listed, tasks: &'a [Listed], seen: &mut Seen, now: Instan
             seen.updating = true;
             Verdict::Waiting { pending }
         }
-        UpdateState::Unspecified | UpdateState::Completed | UpdateState::RolledBack => {
-            if spec.schedule.is_some() {
-                Verdict::Converged // it runs when it is time
-            } else if let Some(end) = fails {
-                Verdict::Fails(end)
-            } else if spec.global && spec.replicas == 0 {
-                Verdict::Waiting { pending: true } // nobody has counted its nodes yet, or there is none
-            } else if settled == spec.replicas && !has_surplus {
-                Verdict::Converged
-            } else {
-                Verdict::Waiting { pending }
-            }
-        }
+        _ if spec.schedule.is_some() => Verdict::Converged, // it runs when it is time
+        UpdateState::Unspecified | UpdateState::Completed | UpdateState::RolledBack => match fails {
+            Some(end) => Verdict::Fails(end),
+            // Nobody has counted its nodes yet, or there is none.
+            None if spec.global && spec.replicas == 0 => Verdict::Waiting { pending: true },
+            None if settled == spec.replicas && !has_surplus => Verdict::Converged,
+            None => Verdict::Waiting { pending },
+        },
     };
     Look { lines, verdict }
 }
@@ -170,15 +154,10 @@ fn by_slot(tasks: &[Listed]) -> BTreeMap<u32, Vec<(&Task, &Listed)>> {
             slots.entry(task.slot).or_default().push((task, summary));
         }
     }
+    for attempts in slots.values_mut() {
+        attempts.sort_by_key(|(task, _)| task.attempt);
+    }
     slots
-        .values_mut()
-        .for_each(|attempts| attempts.sort_by_key(|(task, _)| task.attempt));
-    slots
-}
-
-/// Whether two specs make the same task.
-pub(super) fn same_template(one: &ServiceSpec, other: &ServiceSpec) -> bool {
-    tasks_of(one) == tasks_of(other)
 }
 
 /// Waits until services converged; refuses once it is clear that one will not by itself.
@@ -186,55 +165,38 @@ pub(super) async fn wait(
     connection: &mut Connection,
     names: &[String],
     progress: &mut Progress<'_>,
-) -> Result<(), Refusal> {
-    let mut watched: Vec<Watched> = names.iter().map(|name| Watched::new(name)).collect();
-    while !watched.is_empty() {
+) -> Result<Exit, Refusal> {
+    let mut watched: Vec<_> = names.iter().map(|name| (name, Seen::default())).collect();
+    loop {
         let asked = Instant::now();
         let mut left = Vec::new();
-        for mut service in watched {
-            if !service.look(connection, progress).await? {
-                left.push(service);
+        for (name, mut seen) in watched {
+            if !seen.look(name, connection, progress).await? {
+                left.push((name, seen));
             }
+        }
+        if left.is_empty() {
+            return Ok(Exit::Done);
         }
         watched = left;
         // Long lists are not asked for all the time.
-        if !watched.is_empty() {
-            tokio::time::sleep(wait::POLL.max(asked.elapsed() * 3)).await;
-        }
+        tokio::time::sleep(wait::POLL.max(asked.elapsed() * 3)).await;
     }
-    Ok(())
 }
 
-/// A service that is waited for.
-struct Watched {
-    name: String,
-    seen: Seen,
-    pending_since: Option<Instant>,
-    explained: Option<Instant>,
-}
-
-impl Watched {
-    fn new(name: &str) -> Self {
-        Self {
-            name: name.to_owned(),
-            seen: Seen::default(),
-            pending_since: None,
-            explained: None,
-        }
-    }
-
+impl Seen {
     /// Looks once; whether it converged.
     async fn look(
         &mut self,
+        name: &str,
         connection: &mut Connection,
         progress: &mut Progress<'_>,
     ) -> Result<bool, Refusal> {
-        let name = &*self.name;
         let place = format!("service {name}");
-        let summary = super::one(connection, name).await?;
-        let tasks = super::tasks(connection, name).await?;
+        let summary = connection.one(Service::ABOUT, name).await?;
+        let tasks = connection.list(super::tasks(name)).await?;
         let now = Instant::now();
-        let look = judge(&summary, &tasks, &mut self.seen, now);
+        let look = judge(&summary, &tasks, self, now);
         match look.lines.len() {
             ..=LINES => look.lines.iter().for_each(|(slot, line)| {
                 progress.set(&format!("{name}.{slot}"), line);
@@ -283,11 +245,8 @@ fn summed(lines: &[(u32, String)]) -> String {
         let word = line.split([' ', ',', ':']).next().unwrap_or_default();
         *counts.entry(word).or_default() += 1;
     }
-    let counts: Vec<String> = counts
-        .iter()
-        .map(|(word, count)| format!("{count} {word}"))
-        .collect();
-    counts.join(", ")
+    let counts = counts.iter().map(|(word, count)| format!("{count} {word}"));
+    counts.collect::<Vec<_>>().join(", ")
 }
 
 fn unplaceable(name: &str, answer: &ExplainResponse) -> Refusal {
@@ -306,7 +265,8 @@ fn unplaceable(name: &str, answer: &ExplainResponse) -> Refusal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bulkhead_proto::object::{IntoObject as _, Stored as _};
+    use bulkhead_proto::object::IntoObject as _;
+    use bulkhead_proto::wire::ServiceSpec;
     use bulkhead_proto::wire::{Service, ServiceVersion, TaskStatus, UpdatePolicy, UpdateStatus};
 
     const MONITOR: Duration = Duration::from_secs(5);

@@ -23,7 +23,7 @@ pub(super) fn print(
         None => to.and_then(before),
     };
     let Some((from, to)) = from.zip(to) else {
-        let place = format!("service {}", super::newest(versions).name);
+        let place = format!("service {}", super::newest(service).name);
         let help = "'bulkhead service history' lists those that are kept";
         let reason = "it has no such specs to compare";
         return Err(Refusal::new(Code::NotFound, place, reason, help));
@@ -34,11 +34,10 @@ pub(super) fn print(
     for line in &lines {
         app.print(&format!("{line}\n"))?;
     }
-    Ok(if lines.is_empty() {
-        Exit::Done
-    } else {
-        Exit::Changes
-    })
+    match lines.is_empty() {
+        true => Ok(Exit::Done),
+        false => Ok(Exit::Changes),
+    }
 }
 
 /// Each field that differs. Variables are told of without their values, of which one may be what should have been a secret.
@@ -55,27 +54,23 @@ fn walk(path: &str, old: &Value, new: &Value, lines: &mut Vec<String>) {
         _ if old == new => {}
         (Value::Array(old), Value::Array(new)) if path == "environment" => variables(old, new, lines),
         (Value::Array(old), Value::Array(new)) => {
-            let missing = |one: &'_ [Value], other: &[Value], sign: char| {
-                let only = one.iter().filter(|it| !other.contains(it));
-                only.map(|it| format!("{path}: {sign} {}", shown(it)))
-                    .collect::<Vec<_>>()
-            };
             let before = lines.len();
-            lines.extend(missing(old, new, '-'));
-            lines.extend(missing(new, old, '+'));
+            for (one, other, sign) in [(old, new, '-'), (new, old, '+')] {
+                let only = one.iter().filter(|it| !other.contains(it));
+                lines.extend(only.map(|it| format!("{path}: {sign} {}", shown(it))));
+            }
             if lines.len() == before {
                 lines.push(format!("{path}: in another order"));
             }
         }
-        (Value::Object(old), Value::Object(new)) => {
-            let gone = old.keys().filter(|key| !new.contains_key(*key));
-            for key in gone.chain(new.keys()) {
-                let at = |map: &serde_json::Map<String, Value>| map.get(key).cloned().unwrap_or_default();
+        (Value::Object(before), Value::Object(after)) => {
+            let gone = before.keys().filter(|key| !after.contains_key(*key));
+            for key in gone.chain(after.keys()) {
                 let path = match path {
                     "" => key.clone(),
                     path => format!("{path}.{key}"),
                 };
-                walk(&path, &at(old), &at(new), lines);
+                walk(&path, &old[key], &new[key], lines);
             }
         }
         _ => lines.push(format!("{path}: {} → {}", shown(old), shown(new))),

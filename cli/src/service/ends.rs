@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bulkhead_proto::object::tasks_of;
 use bulkhead_proto::restart;
-use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{Listed, LogsRequest, ServiceSpec, Task, TaskState};
 use tokio::time::timeout;
 
-use super::convergence::same_template;
-use crate::connection::{Connection, Control, Effect, Patience};
+use crate::connection::{Connection, Control};
 use crate::output::{Progress, text};
 use crate::refusal::{Code, Refusal};
 use crate::task;
@@ -50,15 +49,27 @@ pub(super) fn ended(task: &Task) -> bool {
     )
 }
 
+/// Whether a task is what this spec makes.
+pub(super) fn is_current(task: &Listed, spec: &ServiceSpec) -> bool {
+    task.spec.as_ref().is_none_or(|it| tasks_of(it) == tasks_of(spec))
+}
+
+/// ` on NODE`, or nothing for a task that has no node.
+pub(super) fn on_node(task: &Listed) -> String {
+    match task.node_name.as_str() {
+        "" => String::new(),
+        node => format!(" on {node}"),
+    }
+}
+
 /// Judges the attempts of a slot at this spec, the newest last. Those of `before` had ended when the command began to look.
 pub(super) fn fate<'a>(
     attempts: &[(&'a Task, &'a Listed)],
     spec: &ServiceSpec,
     before: &BTreeSet<Vec<u8>>,
 ) -> Fate<'a> {
-    let is_of_spec = |it: &Listed| it.spec.as_ref().is_none_or(|it| same_template(it, spec));
-    let ends = attempts.iter().copied();
-    let ends: Vec<_> = ends.filter(|(task, it)| ended(task) && is_of_spec(it)).collect();
+    let counts = |(task, it): &(&Task, &Listed)| ended(task) && is_current(it, spec);
+    let ends: Vec<_> = attempts.iter().copied().filter(counts).collect();
     let (Some((task, last)), Some((newest, _))) = (ends.last().copied(), attempts.last()) else {
         return Fate::Open;
     };
@@ -83,23 +94,14 @@ impl End<'_> {
         progress: &mut Progress<'_>,
     ) -> Refusal {
         let title = task::title(self.last);
-        let task = self.last.of::<Task>();
+        let task = self.last.of::<Task>().cloned().unwrap_or_default();
         let mut lines = Vec::new();
-        let asked = last_lines(
-            connection,
-            task.map(|it| &it.id[..]).unwrap_or_default(),
-            &mut lines,
-        );
-        let _late = timeout(LAST_LINES_WAIT, asked).await;
+        let _late = timeout(LAST_LINES_WAIT, last_lines(connection, &task.id, &mut lines)).await;
         if !lines.is_empty() {
             progress.note(&format!("{title} wrote last:\n  {}", lines.join("\n  ")));
         }
-        Refusal::new(
-            Code::DoesNotStay,
-            format!("service {service}"),
-            self.why(),
-            self.help(service),
-        )
+        let place = format!("service {service}");
+        Refusal::new(Code::DoesNotStay, place, self.why(), self.help(service))
     }
 
     fn why(&self) -> String {
@@ -107,15 +109,9 @@ impl End<'_> {
             0 | 1 => String::new(),
             times => format!(" {times} times"),
         };
-        let place = match self.last.node_name.as_str() {
-            "" => String::new(),
-            node => format!(" on {node}"),
-        };
-        let reason = task::reason(self.last);
-        format!(
-            "{} ended{times}, the last time{place}: {reason}",
-            task::title(self.last)
-        )
+        let (title, reason) = (task::title(self.last), task::reason(self.last));
+        let place = on_node(self.last);
+        format!("{title} ended{times}, the last time{place}: {reason}")
     }
 
     fn help(&self, service: &str) -> String {
@@ -139,19 +135,11 @@ async fn last_lines(connection: &mut Connection, task: &[u8], lines: &mut Vec<St
         tail: Some(LAST_LINES),
         ..Default::default()
     };
-    let asked = async |mut client: Control| client.logs(request.clone()).await;
-    let Ok(mut stream) = connection
-        .call(Effect::Read, Patience::default(), "the log", asked)
-        .await
-    else {
+    let Ok(mut stream) = connection.ask("the log", request, Control::logs).await else {
         return;
     };
     while let Ok(Some(answer)) = stream.message().await {
-        let shown = answer.lines.iter().map(|line| {
-            let line = String::from_utf8_lossy(&line.text);
-            printable(line.trim_end_matches(['\r', '\n']))
-        });
-        lines.extend(shown);
+        lines.extend(answer.lines.iter().map(super::logs::printable_line));
     }
 }
 

@@ -4,11 +4,13 @@ use bulkhead_proto::wire::{ConfigReference, FileOwner, SecretReference};
 use serde_json::{Value, json};
 
 use crate::field::plain_path;
+use crate::image::of_root;
 use crate::output::text;
 use crate::secret::file_name;
 
 /// Where secrets are unless it is said.
 pub(crate) const SECRETS: &str = "/run/secrets/";
+const OPTIONS: &str = "after the name comes target=PATH, uid=, gid=, mode= or, for secrets, tls=PORT";
 
 /// A secret as the file at this path; in the folder of secrets the file's name says it.
 pub(crate) fn file(source: String, path: &str, owner: Option<FileOwner>) -> SecretReference {
@@ -33,43 +35,39 @@ struct Written {
 
 fn written(text: &str) -> Result<Written, String> {
     let mut all = Written::default();
-    let mut owner = FileOwner {
-        mode: 0o444,
-        ..FileOwner::default()
+    let usual = of_root(0o444);
+    let id = |value: &str| {
+        value
+            .parse::<u16>()
+            .or(Err(format!("'{value}' is no id, like 33")))
     };
     for part in text.split(',') {
-        let id = |value: &str| {
-            value
-                .parse::<u16>()
-                .map_err(|_| format!("'{value}' is no id, like 33"))
-        };
         match part.split_once('=') {
             None if all.source.is_empty() => all.source = file_name(part)?,
             Some(("source" | "src", name)) if all.source.is_empty() => all.source = file_name(name)?,
             Some(("target" | "dst", path)) => all.target = Some(path.to_owned()),
-            Some(("uid", value)) => owner.uid = id(value)?.into(),
-            Some(("gid", value)) => owner.gid = id(value)?.into(),
+            Some(("uid", value)) => all.owner.get_or_insert(usual).uid = id(value)?.into(),
+            Some(("gid", value)) => all.owner.get_or_insert(usual).gid = id(value)?.into(),
             Some(("mode", value)) => {
-                let mode = u32::from_str_radix(value, 8).ok().filter(|it| *it <= 0o777);
-                owner.mode = mode.ok_or_else(|| format!("'{value}' is no mode in octal, like 0440"))?;
+                let wrong = || format!("'{value}' is no mode in octal, like 0440");
+                all.owner.get_or_insert(usual).mode = file_mode(value).ok_or_else(wrong)?;
             }
             Some(("tls", value)) => {
                 let port = value.parse::<u16>().ok().filter(|it| *it > 0);
                 all.tls_port = port.ok_or("after tls= comes a port, like tls=443")?.into();
             }
-            _ => {
-                return Err(
-                    "after the name comes target=PATH, uid=, gid=, mode= or, for secrets, tls=PORT".into(),
-                );
-            }
+            _ => return Err(OPTIONS.into()),
         }
-        let is_owned = ["uid=", "gid=", "mode="].iter().any(|it| part.starts_with(it));
-        all.owner = all.owner.or(is_owned.then_some(owner)).map(|_| owner);
     }
     match all.source.is_empty() {
         true => Err("say which one, as NAME or source=NAME".into()),
         false => Ok(all),
     }
+}
+
+/// Reads the permissions of a file, in octal.
+pub(crate) fn file_mode(text: &str) -> Option<u32> {
+    u32::from_str_radix(text, 8).ok().filter(|it| *it <= 0o777)
 }
 
 /// A secret by its name, and where or for what it is; the cluster finds which one that is.
@@ -109,11 +107,8 @@ fn path(text: &str) -> Result<String, String> {
     plain_path("target", text, help).map_err(|refusal| refusal.one_line())
 }
 
-fn owner(owner: Option<&FileOwner>) -> Value {
-    owner.map_or(
-        Value::Null,
-        |it| json!({ "uid": it.uid, "gid": it.gid, "mode": format!("{:04o}", it.mode) }),
-    )
+fn owner(it: FileOwner) -> Value {
+    json!({ "uid": it.uid, "gid": it.gid, "mode": format!("{:04o}", it.mode) })
 }
 
 /// As scripts read it.
@@ -124,13 +119,13 @@ pub(super) fn secret_json(it: &SecretReference) -> Value {
     };
     json!({
         "name": it.name, "id": text::id(&it.secret_id), "tls_port": (it.tls_port > 0).then_some(it.tls_port),
-        "path": (it.tls_port == 0).then_some(path), "owner": owner(it.owner.as_ref()),
+        "path": (it.tls_port == 0).then_some(path), "owner": it.owner.map(owner),
     })
 }
 
 /// The same of a config.
 pub(super) fn config_json(it: &ConfigReference) -> Value {
-    json!({ "name": it.name, "id": text::id(&it.config_id), "path": it.path, "owner": owner(it.owner.as_ref()) })
+    json!({ "name": it.name, "id": text::id(&it.config_id), "path": it.path, "owner": it.owner.map(owner) })
 }
 
 #[cfg(test)]

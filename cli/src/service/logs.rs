@@ -11,7 +11,7 @@ use regex::Regex;
 use serde_json::json;
 
 use crate::app::App;
-use crate::connection::{Connection, Effect, Patience};
+use crate::connection::{Connection, Control, Effect, Patience};
 use crate::output::{Format, json_line, text};
 use crate::quantity::{Since, since};
 use crate::refusal::{Exit, Refusal, from_status};
@@ -62,26 +62,19 @@ struct Lines {
 }
 
 pub(super) async fn run(logs: Logs, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    let request = LogsRequest {
-        service: logs.service,
-        ..Default::default()
-    };
-    follow(request, logs.lines, app).await
+    follow(logs.service, String::new(), logs.lines, app).await
 }
 
 /// The same of all services of a stack.
 pub(crate) async fn of_stack(logs: OfStack, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    let request = LogsRequest {
-        stack: logs.stack,
-        ..Default::default()
-    };
-    follow(request, logs.lines, app).await
+    follow(String::new(), logs.stack, logs.lines, app).await
 }
 
-async fn follow(request: LogsRequest, logs: Lines, app: &mut App<'_>) -> Result<Exit, Refusal> {
+/// Prints the lines of a service or of a stack; the other name is empty.
+async fn follow(service: String, stack: String, logs: Lines, app: &mut App<'_>) -> Result<Exit, Refusal> {
     let mut connection = app.connect()?;
-    let place = match &*request.stack {
-        "" => format!("service {}", request.service),
+    let place = match &*stack {
+        "" => format!("service {service}"),
         stack => format!("stack {stack}"),
     };
     let since = logs.since.map_or(0, |since| since.before(text::now_ms()));
@@ -95,7 +88,9 @@ async fn follow(request: LogsRequest, logs: Lines, app: &mut App<'_>) -> Result<
         follow: logs.follow,
         tail: logs.tail,
         since,
-        ..request
+        service,
+        stack,
+        ..Default::default()
     };
     let mut titles = titles(&mut connection, &request).await?;
     let patience = Patience {
@@ -103,35 +98,27 @@ async fn follow(request: LogsRequest, logs: Lines, app: &mut App<'_>) -> Result<
         ..Patience::default()
     };
     loop {
-        let mut stream = connection
-            .call(Effect::Read, patience, &place, async |mut c| {
-                c.logs(request.clone()).await
-            })
-            .await?;
+        let logs_of = async |mut control: Control| control.logs(request.clone()).await;
+        let mut stream = connection.call(Effect::Read, patience, &place, logs_of).await?;
         let broken = loop {
             let answer = tokio::select! {
                 biased;
                 _ = tokio::signal::ctrl_c() => return Ok(Exit::Interrupted),
                 answer = stream.message() => answer,
             };
-            match answer {
+            let mut answer = match answer {
+                Ok(Some(answer)) => answer,
                 Ok(None) => return Ok(Exit::Done),
-                Ok(Some(mut answer)) => {
-                    let unknown = answer
-                        .lines
-                        .iter()
-                        .any(|line| !titles.contains_key(&line.task_id));
-                    if unknown {
-                        titles.extend(self::titles(&mut connection, &request).await?);
-                    }
-                    if let Some(newest) = answer.lines.iter().map(|line| line.at).max() {
-                        request.since = request.since.max(newest + 1);
-                    }
-                    answer.lines.retain(|line| wanted(line, &titles));
-                    show(app, &answer, &titles, logs.timestamps)?;
-                }
                 Err(status) => break status,
+            };
+            if answer.lines.iter().any(|it| !titles.contains_key(&it.task_id)) {
+                titles.extend(self::titles(&mut connection, &request).await?);
             }
+            if let Some(newest) = answer.lines.iter().map(|line| line.at).max() {
+                request.since = request.since.max(newest + 1);
+            }
+            answer.lines.retain(|line| wanted(line, &titles));
+            show(app, &answer, &titles, logs.timestamps)?;
         };
         // What follows a broken stream starts after the last line that came.
         if !logs.follow {
@@ -152,7 +139,7 @@ fn means(wanted: &str, id: &[u8], title: Option<&String>) -> bool {
 
 /// What people call the tasks.
 async fn titles(connection: &mut Connection, of: &LogsRequest) -> Result<BTreeMap<Vec<u8>, String>, Refusal> {
-    let tasks = super::tasks(connection, &of.service).await?;
+    let tasks = connection.list(super::tasks(&of.service)).await?;
     let title = |t: &Listed| {
         let id = t.of::<Task>()?.id.clone();
         Some((id, format!("{}@{}", task::title(t), t.node_name)))
@@ -194,9 +181,12 @@ fn render(line: &LogLine, title: &str, timestamps: bool, format: Format) -> Stri
         serde_json::Value::String(time) if timestamps => format!("{time} "),
         _ => String::new(),
     };
-    // A task may write what a terminal would obey; it is shown, not obeyed.
-    let line = printable(content.trim_end_matches(['\r', '\n']));
-    format!("{at}{} | {line}\n", printable(title))
+    format!("{at}{} | {}\n", printable(title), printable_line(line))
+}
+
+/// The text of a line without its end. A task may write what a terminal would obey; it is shown, not obeyed.
+pub(super) fn printable_line(line: &LogLine) -> String {
+    printable(String::from_utf8_lossy(&line.text).trim_end_matches(['\r', '\n']))
 }
 
 #[cfg(test)]

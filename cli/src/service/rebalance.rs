@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use bulkhead_proto::wire::{Move, RebalanceServicesRequest, RebalanceServicesResponse};
+use bulkhead_proto::wire::RebalanceServicesRequest;
 use clap::Args;
 
 use super::{Waiting, wait_for};
 use crate::app::App;
-use crate::connection::{Connection, Control};
+use crate::connection::Control;
 use crate::output::text;
 use crate::refusal::{Exit, Refusal};
 
@@ -34,7 +34,13 @@ pub(super) async fn run(options: Rebalance, app: &mut App<'_>) -> Result<Exit, R
     for service in services {
         // Each round moves as many tasks as an update would replace at once; the next one knows where they went.
         loop {
-            let moves = ask(&mut connection, &service, options.plan).await?;
+            let request = RebalanceServicesRequest {
+                request_id: text::new_id().to_vec(),
+                service: service.clone(),
+                dry_run: options.plan,
+            };
+            let answer = connection.change("services", request, Control::rebalance_services);
+            let moves = answer.await?.moves;
             has_moves |= !moves.is_empty();
             for it in &moves {
                 let (name, slot) = (&it.service_name, it.slot);
@@ -56,20 +62,8 @@ pub(super) async fn run(options: Rebalance, app: &mut App<'_>) -> Result<Exit, R
     if !has_moves {
         app.say("no task would be better elsewhere");
     }
-    Ok(if has_moves && options.plan {
-        Exit::Changes
-    } else {
-        Exit::Done
-    })
-}
-
-async fn ask(connection: &mut Connection, service: &str, dry_run: bool) -> Result<Vec<Move>, Refusal> {
-    let request = RebalanceServicesRequest {
-        request_id: text::new_id().to_vec(),
-        service: service.to_owned(),
-        dry_run,
-    };
-    let asked = connection.change("services", request, Control::rebalance_services);
-    let RebalanceServicesResponse { moves, .. } = asked.await?;
-    Ok(moves)
+    match has_moves && options.plan {
+        true => Ok(Exit::Changes),
+        false => Ok(Exit::Done),
+    }
 }

@@ -1,25 +1,22 @@
-//! From the flags of `service create` and `service update` to a spec, and from a spec to JSON.
+//! From the flags of `service create` and `service update` to a spec. The lists of a spec are here, since each command has other flags
+//! for them; the flags that both commands share are in `settings`.
 
 use std::path::PathBuf;
 
+use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{
-    ConfigReference, Constraint, Label, NetworkMember, RestartCondition, RestartPolicy, SecretReference,
-    ServiceSpec, TmpfsMount, UpdatePolicy,
+    Call, ConfigReference, Constraint, Egress, Label, NetworkMember, RestartCondition, RestartPolicy,
+    SecretReference, ServiceSpec, UpdatePolicy,
 };
-use bulkhead_proto::{constraint, limits};
+use bulkhead_proto::{constraint, limits, policy};
 use clap::Args;
 
-use super::Waiting;
-use super::given;
-use super::health::Health;
-use super::needs::Needs;
-use super::process::Process;
-use super::reach::{Reach, ReachChanges};
-use super::rollout::{self, Rollout};
+use super::settings::Settings;
+use super::{Waiting, given, value};
 use crate::command::{image_name, variable};
-use crate::field::{self, SANDBOX, flag};
+use crate::field::{self, flag};
 use crate::input;
-use crate::mount::{self, Mount, device_value};
+use crate::mount::{self, Mount};
 use crate::quantity::in_millis;
 use crate::refusal::{Code, Refusal};
 use crate::secret::name;
@@ -50,14 +47,36 @@ pub(crate) struct Create {
     /// A config, as the file /NAME, or elsewhere with ',target=/PATH'
     #[arg(long, value_name = "NAME[,target=PATH]", value_parser = given::config)]
     config: Vec<ConfigReference>,
-    #[command(flatten)]
-    reach: Reach,
+    /// Opens this port on every worker, and leads it to this port of the replicas, wherever they run: 80:8080, 53:53/udp,
+    /// 6000-6002:5000-5002, or 127.0.0.1:8080:80 for programs of the worker alone. With published=PORT,target=TASK_PORT,mode=host
+    /// only workers that run a replica open it, for their own
+    #[arg(short, long, value_name = "PORT:TASK_PORT", value_parser = flag(field::published_ports))]
+    publish: Vec<value::Ports>,
+    /// Services that its programs call, by name: 'api' on any port, 'db:5432' on this one, 'database=db:5432' by another name,
+    /// too. Each has to name this service in its own --allow-from
+    #[arg(long, value_name = "[ALIAS=]SERVICE[:PORT]", value_delimiter = ',', value_parser = value::call)]
+    calls: Vec<Call>,
+    /// Other services that may call this one. Published ports are not limited by it: whoever reaches a worker can call them
+    #[arg(long, value_name = "SERVICE", value_delimiter = ',', value_parser = field::member_name)]
+    allow_from: Vec<String>,
+    /// Gives its programs certificates of their own, to speak mutual TLS themselves: SPIFFE's Workload API is where their
+    /// variable SPIFFE_ENDPOINT_SOCKET says
+    #[arg(long)]
+    workload_api: bool,
+    /// Lets its programs look at the cluster: Docker's API, at http://cluster.internal:2375 as their variable DOCKER_HOST says, shows them its
+    /// services, tasks, nodes and networks. For reverse proxies and monitoring
+    #[arg(long)]
+    cluster_api: bool,
+    /// Places outside of the cluster that its programs may call: api.example.com:443, '*.debian.org:443', 10.1.2.0/24:5432, or 'any'.
+    /// They can call no other
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = value::egress)]
+    egress: Vec<Egress>,
     /// What a node must meet: node.labels.zone==eu, !=, 'node.labels.zone in eu,us', 'node.labels.ssd exists', node.labels.cores>=8
     #[arg(long, value_name = "KEY==VALUE", value_parser = flag(field::constraint))]
     constraint: Vec<Constraint>,
     /// A network to be in, as 'bulkhead network ls' shows them: its services may call each other. With ',alias=NAME' they have another name for
     /// this one, too
-    #[arg(long, value_name = "NAME[,alias=NAME]", value_parser = rollout::network)]
+    #[arg(long, value_name = "NAME[,alias=NAME]", value_parser = value::network)]
     network: Vec<NetworkMember>,
     /// Whether there are so many replicas as --replicas says, or one on each node. A job is done when it ends well
     #[arg(long, value_name = "replicated|global|job|global-job", value_parser = mode)]
@@ -66,19 +85,7 @@ pub(crate) struct Create {
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
     label: Vec<Label>,
     #[command(flatten)]
-    common: Common,
-    #[command(flatten)]
-    mounts: Mounts,
-    #[command(flatten)]
-    pub(super) waiting: Waiting,
-    /// What runs in place of the image's entrypoint and command; options alone, like -c fast=on, are for its entrypoint
-    #[arg(last = true, value_name = "COMMAND")]
-    command: Vec<String>,
-}
-
-/// Where a task can write, besides its /tmp.
-#[derive(Debug, Args)]
-struct Mounts {
+    settings: Settings,
     /// A volume, which outlives its tasks: NAME:/path, or NAME:/path:ro to only read it. It is made where there is none; with
     /// {{.Task.Slot}} in its name each replica has its own. /srv/media:/media is a folder of the host, which needs an offer of
     /// the host and a grant ('bulkhead grant --help')
@@ -90,59 +97,16 @@ struct Mounts {
     mount: Vec<Mount>,
     /// A device of the host, like /dev/ttyUSB0, or a folder of them; ':PATH' gives it another place in /dev, ':r' lets tasks only read it. It needs an
     /// offer and a grant as a folder does
-    #[arg(long, value_name = "DEVICE[:PATH][:r]", value_parser = device_value)]
+    #[arg(long, value_name = "DEVICE[:PATH][:r]", value_parser = mount::device)]
     device: Vec<Mount>,
     /// A writable folder in memory, PATH or PATH:size=64m
-    #[arg(long, value_name = "PATH", value_parser = flag(field::tmpfs))]
-    tmpfs: Vec<TmpfsMount>,
-}
-
-impl Mounts {
-    fn apply(self, spec: &mut ServiceSpec) {
-        let memory = self.tmpfs.into_iter().map(Mount::Tmpfs);
-        let all = self.volume.into_iter().chain(memory).chain(self.mount);
-        let all = all.chain(self.device);
-        all.for_each(|mount| mount.add_to(spec));
-    }
-}
-
-/// What `service create` and `service update` have in common.
-#[derive(Debug, Args)]
-struct Common {
-    /// USER[:GROUP], names or numbers, in place of the image's; empty: the image's again
-    #[arg(short, long)]
-    user: Option<String>,
-    /// What the program may do inside its sandbox: 'baseline' lets root give files to other users and become one of them, as
-    /// start scripts of databases and web servers do; 'restricted' nothing of that. Unless said, 'baseline' for an image that
-    /// starts as root
-    #[arg(long, value_name = "restricted|baseline", value_parser = SANDBOX.parser())]
-    sandbox: Option<i32>,
-    /// Whether only volumes, --tmpfs, /tmp and /dev/shm can be written. Unless said, yes, but for the sandbox 'baseline'. What is written
-    /// elsewhere is in memory, and gone with the task
-    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    read_only: Option<bool>,
+    #[arg(long, value_name = "PATH", value_parser = flag(mount::tmpfs))]
+    tmpfs: Vec<Mount>,
     #[command(flatten)]
-    rollout: Rollout,
-    #[command(flatten)]
-    needs: Needs,
-    #[command(flatten)]
-    health: Health,
-    #[command(flatten)]
-    process: Process,
-}
-
-impl Common {
-    fn apply(&self, spec: &mut ServiceSpec) {
-        if let Some(user) = &self.user {
-            spec.user.clone_from(user);
-        }
-        spec.sandbox = self.sandbox.unwrap_or(spec.sandbox);
-        spec.read_only = self.read_only.or(spec.read_only);
-        self.rollout.apply(spec);
-        self.needs.apply(spec);
-        self.health.apply(spec);
-        self.process.apply(spec);
-    }
+    pub(super) waiting: Waiting,
+    /// What runs in place of the image's entrypoint and command; options alone, like -c fast=on, are for its entrypoint
+    #[arg(last = true, value_name = "COMMAND")]
+    command: Vec<String>,
 }
 
 /// Flags of `service update` that change the spec.
@@ -150,7 +114,7 @@ impl Common {
 pub(crate) struct Changes {
     /// Another image
     #[arg(long, value_parser = image_name)]
-    image: Option<String>,
+    pub(super) image: Option<String>,
     /// How many of it run
     #[arg(long, value_parser = clap::value_parser!(u32).range(..=i64::from(limits::REPLICAS)))]
     replicas: Option<u32>,
@@ -185,7 +149,7 @@ pub(crate) struct Changes {
     #[arg(long, value_name = "PATH", visible_alias = "device-rm")]
     volume_rm: Vec<String>,
     /// Adds a device, as --device of 'service create'
-    #[arg(long, value_name = "DEVICE[:PATH][:r]", value_parser = device_value)]
+    #[arg(long, value_name = "DEVICE[:PATH][:r]", value_parser = mount::device)]
     device_add: Vec<Mount>,
     /// Adds a constraint, as --constraint of 'service create'
     #[arg(long, value_name = "KEY==VALUE", value_parser = flag(field::constraint))]
@@ -194,13 +158,13 @@ pub(crate) struct Changes {
     #[arg(long, value_name = "KEY==VALUE", value_parser = flag(field::constraint))]
     constraint_rm: Vec<Constraint>,
     /// Adds a writable folder in memory, in place of the one at that path
-    #[arg(long, value_name = "PATH", value_parser = flag(field::tmpfs))]
-    tmpfs_add: Vec<TmpfsMount>,
+    #[arg(long, value_name = "PATH", value_parser = flag(mount::tmpfs))]
+    tmpfs_add: Vec<Mount>,
     /// Removes the one at this path
     #[arg(long, value_name = "PATH")]
     tmpfs_rm: Vec<String>,
     /// Puts it into a network, as --network of 'service create'. Its tasks run on
-    #[arg(long, value_name = "NAME[,alias=NAME]", value_parser = rollout::network)]
+    #[arg(long, value_name = "NAME[,alias=NAME]", value_parser = value::network)]
     network_add: Vec<NetworkMember>,
     /// Takes it out of a network
     #[arg(long, value_name = "NAME")]
@@ -209,13 +173,42 @@ pub(crate) struct Changes {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    common: Common,
-    #[command(flatten)]
-    reach: ReachChanges,
+    settings: Settings,
+    /// Publishes a port as --publish of 'service create' does, in place of what that port of the workers led to
+    #[arg(long, value_name = "PORT:TASK_PORT", value_parser = flag(field::published_ports))]
+    publish_add: Vec<value::Ports>,
+    /// No longer publishes this port of the workers, like 80 or 53/udp
+    #[arg(long, value_name = "PORT", value_parser = field::host_port)]
+    publish_rm: Vec<HostPort>,
+    /// Lets its programs call a service, as --calls of 'service create' does
+    #[arg(long, value_name = "[ALIAS=]SERVICE[:PORT]", value_delimiter = ',', value_parser = value::call)]
+    calls_add: Vec<Call>,
+    /// It no longer calls this service, or this port of it
+    #[arg(long, value_name = "[ALIAS=]SERVICE[:PORT]", value_delimiter = ',')]
+    calls_rm: Vec<String>,
+    /// Lets a service call this one. Its tasks run on
+    #[arg(long, value_name = "SERVICE", value_delimiter = ',', value_parser = field::member_name)]
+    allow_from_add: Vec<String>,
+    /// Takes a service off --allow-from, and ends its connections. If a permission of the policy names it, it can still send what
+    /// that lets
+    #[arg(long, value_name = "SERVICE", value_delimiter = ',')]
+    allow_from_rm: Vec<String>,
+    /// Whether its programs get certificates of their own, as with --workload-api of 'service create'
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    workload_api: Option<bool>,
+    /// Whether they may look at the cluster, as with --cluster-api of 'service create'
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    cluster_api: Option<bool>,
+    /// Lets its programs call a place outside of the cluster
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = value::egress)]
+    egress_add: Vec<Egress>,
+    /// They may no longer call this place
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = value::egress)]
+    egress_rm: Vec<Egress>,
 }
 
 /// How many tasks there are, and whether they end.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 struct Mode {
     global: bool,
     job: bool,
@@ -230,17 +223,6 @@ fn mode(text: &str) -> Result<Mode, String> {
         _ => return Err("write replicated, global, job or global-job".into()),
     };
     Ok(Mode { global, job })
-}
-
-pub(super) fn scale(text: &str) -> Result<(String, u32), String> {
-    let (service, count) = text.split_once('=').ok_or("write SERVICE=REPLICAS, like web=3")?;
-    match count.parse::<u32>() {
-        Ok(count) if count <= limits::REPLICAS && !service.is_empty() => Ok((service.to_owned(), count)),
-        _ => Err(format!(
-            "write SERVICE=REPLICAS with at most {} replicas",
-            limits::REPLICAS
-        )),
-    }
 }
 
 /// What holds where nothing else is said.
@@ -264,172 +246,187 @@ pub(crate) fn defaults() -> ServiceSpec {
 impl Create {
     /// The spec that these flags ask for; what they do not say is left to the cluster's defaults.
     pub(super) fn spec(self) -> Result<ServiceSpec, Refusal> {
-        let mut environment = Vec::new();
-        for path in &self.env_file {
-            let content = input::needed(path, field::ENVIRONMENT_FILE_BYTES)?;
-            for entry in field::environment_file(&content)? {
-                set_variable(&mut environment, entry);
-            }
-        }
-        for entry in self.env {
-            set_variable(&mut environment, entry);
-        }
+        let mode = self.mode.unwrap_or_default();
         let mut spec = ServiceSpec {
             name: self.name,
             labels: self.label,
-            replicas: self.replicas,
+            // The cluster counts those of a global service.
+            replicas: if mode.global { 0 } else { self.replicas },
+            global: mode.global,
             image_name: self.image,
             arguments: self.command,
-            environment,
             secrets: self.secret,
             configs: self.config,
             constraints: self.constraint,
             networks: self.network,
-            global: self.mode.is_some_and(|it| it.global),
+            ports: self.publish.concat(),
+            calls: self.calls,
+            callers: self.allow_from,
+            egress: self.egress,
+            workload_api: self.workload_api,
+            sees_cluster: self.cluster_api,
             ..defaults()
         };
-        if spec.global {
-            spec.replicas = 0; // the cluster's to count
+        for path in &self.env_file {
+            let content = input::needed(path, field::ENVIRONMENT_FILE_BYTES)?;
+            set_variables(&mut spec, &field::environment_file(&content)?);
         }
-        if self.mode.is_some_and(|it| it.job) {
+        set_variables(&mut spec, &self.env);
+        if mode.job {
             spec.restart.get_or_insert_default().condition = RestartCondition::OnFailure.into();
         }
-        self.common.apply(&mut spec);
+        self.settings.apply(&mut spec);
         // No program is called like an option: these are for the image's entrypoint.
         let program = spec.arguments.first().is_some_and(|it| !it.starts_with('-'));
         if program && spec.command.is_empty() {
             spec.command = std::mem::take(&mut spec.arguments);
         }
-        self.mounts.apply(&mut spec);
-        self.reach.apply(&mut spec);
+        for mount in [self.volume, self.tmpfs, self.mount, self.device].concat() {
+            mount.add_to(&mut spec);
+        }
         Ok(spec)
     }
 }
 
 impl Changes {
-    /// Another image, if one is asked for.
-    pub(super) fn image(&self) -> Option<&str> {
-        self.image.as_deref()
+    /// Services that were taken off --allow-from, and can still call since a permission names them.
+    pub(super) fn still_named(&self, spec: &ServiceSpec) -> impl Iterator<Item = &String> {
+        let is_named = |name: &&String| policy::callers(spec).any(|it| it == *name);
+        self.allow_from_rm.iter().filter(is_named)
     }
 
-    /// Services that were to be kept from calling, and still can.
-    pub(super) fn still_named(&self, spec: &ServiceSpec) -> Vec<String> {
-        self.reach.still_named(spec)
-    }
-
-    /// Changes a spec as the flags say.
+    /// Changes a spec as the flags say. What a flag removes is gone before its twin adds anything.
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), Refusal> {
         if let Some(image) = &self.image {
-            // The manager resolves the name anew; a digest that stayed would pin the old image.
-            spec.image_name.clone_from(image);
-            spec.image_id.clear();
-            spec.image_digest.clear();
+            set_image(spec, image);
         }
         spec.replicas = self.replicas.unwrap_or(spec.replicas);
-        for name in &self.env_rm {
-            let what = || format!("has no variable '{name}'");
-            take_out(
-                &mut spec.environment,
-                |it| variable_name(it) == name,
-                "--env-rm",
-                what,
-            )?;
-        }
-        for entry in &self.env_add {
-            set_variable(&mut spec.environment, entry.clone());
-        }
+        spec.forced += u64::from(self.force);
+        spec.workload_api = self.workload_api.unwrap_or(spec.workload_api);
+        spec.sees_cluster = self.cluster_api.unwrap_or(spec.sees_cluster);
+        self.settings.apply(spec);
+
+        let is_variable = |entry: &String, name: &String| variable_name(entry) == name;
+        remove(&mut spec.environment, &self.env_rm, is_variable)
+            .map_err(|name| missing("--env-rm", format!("has no variable '{name}'")))?;
+        set_variables(spec, &self.env_add);
         spec.labels.retain(|label| !self.label_rm.contains(&label.key));
         replace(&mut spec.labels, &self.label_add, |it| it.key.clone());
-        for name in &self.secret_rm {
-            let what = || format!("has no secret '{name}'");
-            take_out(&mut spec.secrets, |it| it.name == *name, "--secret-rm", what)?;
-        }
+        remove(&mut spec.secrets, &self.secret_rm, |it, name| it.name == *name)
+            .map_err(|name| missing("--secret-rm", format!("has no secret '{name}'")))?;
         let place = |it: &SecretReference| (it.name.clone(), it.path.clone(), it.tls_port);
         replace(&mut spec.secrets, &self.secret_add, place);
-        for name in &self.config_rm {
-            let what = || format!("has no config '{name}'");
-            take_out(&mut spec.configs, |it| it.name == *name, "--config-rm", what)?;
-        }
+        remove(&mut spec.configs, &self.config_rm, |it, name| it.name == *name)
+            .map_err(|name| missing("--config-rm", format!("has no config '{name}'")))?;
         replace(&mut spec.configs, &self.config_add, |it| it.path.clone());
-        for path in &self.volume_rm {
-            let what = || format!("has no volume at '{path}'");
-            match spec.host_folders.iter().any(|it| it.path == *path) {
-                true => spec.host_folders.retain(|it| it.path != *path),
-                false => take_out(&mut spec.volumes, |it| it.path == *path, "--volume-rm", what)?,
-            }
+        for path in self.volume_rm.chunks(1) {
+            remove(&mut spec.host_folders, path, |it, path| it.path == *path)
+                .or_else(|_| remove(&mut spec.volumes, path, |it, path| it.path == *path))
+                .map_err(|path| missing("--volume-rm", format!("has no volume at '{path}'")))?;
         }
         for volume in self.volume_add.iter().chain(&self.device_add) {
             volume.clone().add_to(spec);
         }
-        for wanted in &self.constraint_rm {
-            let what = || format!("has no constraint {}", constraint::text(wanted));
-            take_out(&mut spec.constraints, |it| it == wanted, "--constraint-rm", what)?;
-        }
+        remove(&mut spec.constraints, &self.constraint_rm, Constraint::eq)
+            .map_err(constraint::text)
+            .map_err(|text| missing("--constraint-rm", format!("has no constraint {text}")))?;
         replace(&mut spec.constraints, &self.constraint_add, Constraint::clone);
-        for path in &self.tmpfs_rm {
-            let what = || format!("has no folder in memory at '{path}'");
-            take_out(&mut spec.tmpfs, |it| it.path == *path, "--tmpfs-rm", what)?;
-        }
-        for mount in &self.tmpfs_add {
-            Mount::Tmpfs(mount.clone()).add_to(spec);
-        }
-        for name in &self.network_rm {
-            let what = || format!("is not in the network '{name}'");
-            take_out(&mut spec.networks, |it| it.name == *name, "--network-rm", what)?;
-        }
+        remove(&mut spec.tmpfs, &self.tmpfs_rm, |it, path| it.path == *path)
+            .map_err(|path| missing("--tmpfs-rm", format!("has no folder in memory at '{path}'")))?;
+        self.tmpfs_add.iter().for_each(|it| it.clone().add_to(spec));
+        remove(&mut spec.networks, &self.network_rm, |it, name| it.name == *name)
+            .map_err(|name| missing("--network-rm", format!("is not in the network '{name}'")))?;
         replace(&mut spec.networks, &self.network_add, |it| it.name.clone());
-        spec.forced += u64::from(self.force);
-        self.common.apply(spec);
-        self.reach.apply(spec)?;
+
+        remove(&mut spec.ports, &self.publish_rm, |it, at| it.on_host() == *at)
+            .map_err(|port| missing("--publish-rm", format!("does not publish port {port}")))?;
+        for port in self.publish_add.concat() {
+            spec.ports.retain(|it| !it.overlaps(&port));
+            spec.ports.push(port);
+        }
+        remove(&mut spec.calls, &self.calls_rm, is_call)
+            .map_err(|name| missing("--calls-rm", format!("does not call '{name}'")))?;
+        let callee = |it: &Call| (it.service.clone(), it.port);
+        replace(&mut spec.calls, &self.calls_add, callee);
+        remove(&mut spec.callers, &self.allow_from_rm, String::eq).map_err(|name| {
+            missing(
+                "--allow-from-rm",
+                format!("does not have '{name}' in --allow-from"),
+            )
+        })?;
+        add(&mut spec.callers, &self.allow_from_add);
+        remove(&mut spec.egress, &self.egress_rm, Egress::eq)
+            .map_err(value::egress_text)
+            .map_err(|place| missing("--egress-rm", format!("may not call '{place}'")))?;
+        add(&mut spec.egress, &self.egress_add);
         Ok(())
     }
 }
 
-/// Adds to a list, in place of what is the same thing by this.
-pub(super) fn replace<T: Clone, K: PartialEq>(list: &mut Vec<T>, new: &[T], thing: impl Fn(&T) -> K) {
+/// Gives a spec another image. The manager resolves the name anew; a digest that stayed would pin the old image.
+pub(crate) fn set_image(spec: &mut ServiceSpec, name: &str) {
+    name.clone_into(&mut spec.image_name);
+    spec.image_id.clear();
+    spec.image_digest.clear();
+}
+
+/// Whether the text names this call: by its service, with its port, or with its alias too.
+fn is_call(call: &Call, text: &String) -> bool {
+    call.service == *text
+        || value::called(&call.service, call.port) == *text
+        || value::call_text(call) == *text
+}
+
+/// Appends the entries that the list does not have yet.
+fn add<T: Clone + PartialEq>(list: &mut Vec<T>, new: &[T]) {
     for it in new {
-        list.retain(|known| thing(known) != thing(it));
+        if !list.contains(it) {
+            list.push(it.clone());
+        }
+    }
+}
+
+/// Appends entries, and removes older ones that have the same key.
+fn replace<T: Clone, K: PartialEq>(list: &mut Vec<T>, new: &[T], key: impl Fn(&T) -> K) {
+    for it in new {
+        list.retain(|known| key(known) != key(it));
         list.push(it.clone());
     }
 }
 
-/// Takes out of a list what a flag names. What is not there was meant to be another one.
-pub(super) fn take_out<T>(
-    list: &mut Vec<T>,
-    is_meant: impl Fn(&T) -> bool,
-    flag: &str,
-    what: impl FnOnce() -> String,
-) -> Result<(), Refusal> {
-    let before = list.len();
-    list.retain(|it| !is_meant(it));
-    match list.len() < before {
-        true => Ok(()),
-        false => {
-            let reason = format!("the service {}", what());
-            let help = "'bulkhead service inspect' shows what it has";
-            Err(Refusal::new(Code::NotFound, flag, reason, help))
+/// Removes the entries that the names mean. The error is a name that means none, which is most likely a typing mistake.
+fn remove<'a, T, N>(list: &mut Vec<T>, names: &'a [N], means: impl Fn(&T, &N) -> bool) -> Result<(), &'a N> {
+    for name in names {
+        if list.extract_if(.., |it| means(it, name)).count() == 0 {
+            return Err(name);
         }
     }
+    Ok(())
+}
+
+fn missing(flag: &str, what: String) -> Refusal {
+    let help = "'bulkhead service inspect' shows what it has";
+    Refusal::new(Code::NotFound, flag, format!("the service {what}"), help)
 }
 
 fn variable_name(entry: &str) -> &str {
     entry.split_once('=').map_or(entry, |(name, _)| name)
 }
 
-/// Sets a variable in its place, or at the end.
-fn set_variable(entries: &mut Vec<String>, entry: String) {
-    match entries
-        .iter_mut()
-        .find(|kept| variable_name(kept) == variable_name(&entry))
-    {
-        Some(kept) => *kept = entry,
-        None => entries.push(entry),
+/// Sets each variable in its place, or at the end.
+fn set_variables(spec: &mut ServiceSpec, entries: &[String]) {
+    for entry in entries {
+        let mut known = spec.environment.iter_mut();
+        match known.find(|it| variable_name(it) == variable_name(entry)) {
+            Some(known) => known.clone_from(entry),
+            None => spec.environment.push(entry.clone()),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::shown::json;
+    use super::super::settings::json;
     use super::*;
     use clap::Parser;
     use serde_json::json;
@@ -613,13 +610,5 @@ mod tests {
             Ok(&before),
             "the same again: a paused update goes on"
         );
-    }
-
-    #[test]
-    fn a_scale_has_a_service_and_a_count() {
-        assert_eq!(scale("web=3"), Ok(("web".into(), 3)));
-        for bad in ["web", "=3", "web=-1", "web=x", "web=100001"] {
-            assert!(scale(bad).is_err(), "{bad}");
-        }
     }
 }

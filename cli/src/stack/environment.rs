@@ -1,23 +1,16 @@
 //! Variables of a service: from files, with passwords found among them.
 
+use std::collections::BTreeMap;
+
+use bulkhead_proto::template::NAMES;
 use serde_json::json;
 
 use super::field::Field::{Text, Truth};
 use super::finding::Kind;
-use super::key::{Key, Reader};
+use super::key::{Key, Pair, Reader};
 use super::service::Draft;
 use super::variables;
 use super::yaml::{Node, Place, Source, Value};
-
-/// What is filled in for each task, as by Docker.
-const FILLED: &[&str] = &[
-    "{{.Service.ID}}",
-    "{{.Service.Name}}",
-    "{{.Node.Hostname}}",
-    "{{.Task.ID}}",
-    "{{.Task.Name}}",
-    "{{.Task.Slot}}",
-];
 
 /// A file of variables.
 #[derive(Debug)]
@@ -38,81 +31,86 @@ impl File {
 }
 
 const FILE: &[Key<File>] = &[
-    Key::field("path", "", Text(|it| &mut it.path)),
-    Key::field("required", "", Truth(|it| &mut it.required)),
-    Key::honoured("format", "", |it, node, to| {
+    Key::field("path", Text(|it| &mut it.path)),
+    Key::field("required", Truth(|it| &mut it.required)),
+    Key::custom("format", |it, node, to| {
         to.raw = it.word(node, &["raw"]).is_some()
     }),
 ];
 
 /// Reads a file that this place names; its own findings are of that file.
-fn read(it: &mut Reader<'_>, place: &Place, file: &File) -> Option<(Place, Vec<variables::Entry>)> {
-    let path = Some(&file.path).filter(|it| !it.is_empty())?;
-    match super::read_text(&place.source.folder.join(path)) {
-        Ok(text) => {
-            let whole = Place::of(&Source::of(path.clone(), it.folder));
-            let entries = match file.raw {
-                true => variables::read_raw(&text),
-                false => variables::read_file(&text, it.variables, &whole, it.findings),
-            };
-            Some((whole, entries))
-        }
-        Err(_) if !file.required => None,
+fn read(it: &mut Reader<'_>, place: &Place, file: &File) -> Vec<Pair> {
+    let whole = Place::of(&Source::of(file.path.clone(), it.folder));
+    let entries = match super::read_text(&place.source.folder.join(&file.path)) {
+        Ok(text) if file.raw => variables::read_raw(&text),
+        Ok(text) => variables::read_file(&text, it.variables, &whole, &mut it.findings),
+        Err(_) if !file.required || file.path.is_empty() => Vec::new(),
         Err(why) => {
             let help = "correct the path, which goes out from this file's folder";
-            it.findings
-                .add(Kind::Unreadable, place, format!("{path}: {why}"), help);
-            None
+            it.add(Kind::Unreadable, place, format!("{}: {why}", file.path), help);
+            Vec::new()
         }
-    }
+    };
+    let pair = |(line, name, value): variables::Entry| (name.clone(), value, whole.at(&name, line));
+    entries.into_iter().map(pair).collect()
 }
 
-/// `env_file` of a service.
+/// `env_file` of a service. Its variables go before those of `environment`, which replace them.
 pub(super) fn env_file(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
-    let items = match &node.value {
-        Value::List(items) => &items[..],
-        _ => std::slice::from_ref(node),
-    };
-    for item in items {
-        let mut file = File::at(String::new());
-        match &item.value {
-            Value::Map(_) => it.item(item, FILE, &mut file),
-            _ => file.path = it.text(item).unwrap_or_default(),
-        }
-        let Some((whole, entries)) = read(it, &item.place, &file) else {
-            continue;
+    let mut all = Vec::new();
+    for item in node.one_or_more() {
+        let file = match &item.value {
+            Value::Map(_) => it.item(item, FILE, File::at(String::new())),
+            _ => File::at(it.text(item).unwrap_or_default()),
         };
-        for (line, name, value) in entries {
-            let value = value.or_else(|| it.variables.get(&name).map(str::to_owned));
-            let place = whole.at(&name, line);
-            to.env_files.extend(value.map(|value| (name, value, place)));
-        }
+        all.extend(read(it, &item.place, &file));
     }
+    all.retain(|(name, value, _)| value.is_some() || it.variables.get(name).is_some());
+    to.environment.splice(..0, all);
 }
 
 /// `label_file` of a service.
 pub(super) fn label_file(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
     for (place, path) in it.texts(node) {
-        let read = read(it, &place, &File::at(path));
-        let entries = read.into_iter().flat_map(|(_, entries)| entries);
-        to.labels
-            .extend(entries.map(|(_, name, value)| (name, value.unwrap_or_default())));
+        for (name, value, _) in read(it, &place, &File::at(path)) {
+            to.labels.insert(name, value.unwrap_or_default());
+        }
     }
     it.show("labels", json!(to.labels));
 }
 
-/// Finds passwords, and what the cluster does not fill in.
-pub(super) fn check(it: &mut Reader<'_>, place: &Place, (name, value): (&str, &str), service: &str) {
-    if is_password(name, value) {
-        warn_of_password(it, place, name, service);
+/// Shows the variables of a service, warns of what is odd in them, and returns them as a spec has them.
+pub(super) fn finish(it: &mut Reader<'_>, written: Vec<Pair>, service: &str) -> Vec<String> {
+    let last = written
+        .into_iter()
+        .map(|(name, value, place)| (name, (value, place)));
+    let mut all = BTreeMap::new();
+    for (name, (value, place)) in last.collect::<BTreeMap<_, _>>() {
+        // A variable without a value has the shell's, and is left out if the shell has none.
+        let Some(value) = value.or_else(|| it.variables.get(&name).map(str::to_owned)) else {
+            continue;
+        };
+        if is_password(&name, &value) {
+            warn_of_password(it, &place, &name, service);
+        }
+        let left = NAMES
+            .iter()
+            .fold(value.clone(), |left, known| left.replace(known, ""));
+        if left.contains("{{.") {
+            let what = format!("{name} is not filled in: the program sees the braces");
+            it.add(
+                Kind::Ignored,
+                &place,
+                what,
+                format!("there are {}", NAMES.join(" ")),
+            );
+        }
+        all.insert(name, value);
     }
-    let mut left = value.to_owned();
-    FILLED.iter().for_each(|known| left = left.replace(known, ""));
-    if left.contains("{{.") {
-        let what = format!("{name} is not filled in: the program sees the braces");
-        let help = format!("there are {}", FILLED.join(" "));
-        it.findings.add(Kind::Ignored, place, what, help);
-    }
+    it.show("environment", json!(all));
+    all.iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect()
 }
 
 fn warn_of_password(it: &mut Reader<'_>, place: &Place, name: &str, service: &str) {
@@ -122,7 +120,7 @@ fn warn_of_password(it: &mut Reader<'_>, place: &Place, name: &str, service: &st
         "printf %s VALUE | bulkhead secret create {secret} -   then write   secrets: [{secret}]   and   {name}_FILE: /run/secrets/{secret}   \
          if the program reads that"
     );
-    it.findings.add(Kind::PasswordInEnvironment, place, what, help);
+    it.add(Kind::PasswordInEnvironment, place, what, help);
 }
 
 /// Whether a variable's name says that it is a password, or its value has one in an address.
@@ -130,15 +128,10 @@ fn is_password(name: &str, value: &str) -> bool {
     const ENDS: &[&str] = &["PASS", "PASSWORD", "PASSWD", "SECRET", "TOKEN"];
     const KEYS: &[&str] = &["API", "AUTH", "ACCESS", "SECRET", "ENCRYPTION", "PRIVATE"];
     let name = name.to_uppercase();
-    let key = name
-        .strip_suffix("KEY")
-        .map(|it| it.strip_suffix('_').unwrap_or(it));
+    let key = name.strip_suffix("_KEY").or(name.strip_suffix("KEY"));
     let named = ENDS.iter().any(|end| name.ends_with(end))
         || key.is_some_and(|key| KEYS.iter().any(|end| key.ends_with(end)));
-    let says_nothing = matches!(
-        value.to_lowercase().as_str(),
-        "" | "0" | "1" | "true" | "false" | "yes" | "no"
-    );
+    let says_nothing = ["", "0", "1", "true", "false", "yes", "no"].contains(&&*value.to_lowercase());
     let in_address = value.split("//").skip(1).any(|rest| {
         let authority = rest.split(['/', '?', '#', ' ']).next().unwrap_or_default();
         let user = authority.rsplit_once('@').map(|(user, _)| user);

@@ -1,94 +1,66 @@
-//! A stack that runs, as a stack file again.
+//! Writes a running stack as a stack file again. Most keys come from their tables; here are those that name other things in the file.
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::constraint;
-use bulkhead_proto::egress::Egress;
 use bulkhead_proto::grant::is_device;
+use bulkhead_proto::text::is_made_of;
 use bulkhead_proto::wire::{
-    ConfigReference, Dependency, DependencyState, FileOwner, GenericResource, HealthCheck, HostFolder,
-    PublishMode, PublishedPort, Resources, ServiceSpec, UpdatePolicy,
+    ConfigReference, Dependency, DependencyState, FileOwner, NetworkMember, ServiceSpec,
 };
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use super::deploy;
-use super::key::Key;
-use super::service::{self, Draft};
+use super::key::{exported, is_empty, without_empty};
+use super::service::{Draft, SERVICE};
 use crate::mount::SLOT;
+use crate::quantity::above_0;
 
 /// Names of secrets and configs, by their ids.
 pub(super) type Names = BTreeMap<Vec<u8>, String>;
-
-/// What a stack file has besides its services, by kind and name.
-type Resource = BTreeMap<&'static str, Map<String, Value>>;
 
 /// The stack file of these services, and what of them it has no key for.
 pub(super) fn document(stack: &str, services: &[ServiceSpec], names: &Names) -> (Value, Vec<String>) {
     let mut export = Export {
         prefix: format!("{stack}_"),
         names,
-        resources: Resource::new(),
+        document: json!({ "services": {} }),
     };
-    let all = services
-        .iter()
-        .map(|spec| (export.short(&spec.name), export.service(spec)));
-    let all: Map<String, Value> = all.collect();
-    let mut document = Map::from_iter([("services".to_owned(), all.into())]);
-    let resources = export.resources.into_iter();
-    document.extend(resources.map(|(kind, all)| (kind.to_owned(), all.into())));
-    let lost = services.iter().flat_map(|spec| {
-        let lost = without_key(spec);
-        lost.into_iter().map(move |what| format!("{}: {what}", spec.name))
-    });
-    (document.into(), lost.collect())
+    let mut lost = Vec::new();
+    for spec in services {
+        let name = export.short(&spec.name);
+        export.document["services"][name] = export.service(spec);
+        lost.extend(without_key(spec).map(|what| format!("{}: {what}", spec.name)));
+    }
+    (export.document, lost)
 }
 
 /// What a service has, and no stack file can say.
-fn without_key(spec: &ServiceSpec) -> Vec<&'static str> {
+fn without_key(spec: &ServiceSpec) -> impl Iterator<Item = &'static str> {
     let health = spec.health.clone().unwrap_or_default();
     let schedule = spec.schedule.clone().unwrap_or_default();
+    let has_calls = !spec.calls.is_empty() || !spec.callers.is_empty();
+    let has_tls = spec.secrets.iter().any(|it| it.tls_port != 0);
+    let is_once = spec.restart.unwrap_or_default().once;
     let all = [
-        (
-            !spec.files_id.is_empty(),
-            "files that travelled along with its stack file",
-        ),
-        (
-            !spec.calls.is_empty() || !spec.callers.is_empty(),
-            "whom it may call, and who may call it (--calls, --allow-from)",
-        ),
-        (spec.policy.is_some(), "its policy ('bulkhead policy show')"),
-        (
-            spec.workload_api,
-            "certificates for its programs (--workload-api)",
-        ),
-        (spec.sandbox != 0, "its sandbox (--sandbox)"),
-        (
-            spec.secrets.iter().any(|it| it.tls_port != 0),
-            "certificates of its ports (--secret NAME,tls=PORT)",
-        ),
-        (
-            health.http.is_some() || health.tcp_port != 0,
-            "its health check by HTTP or TCP",
-        ),
-        (
-            schedule.overlap != 0 || schedule.deadline_ms != 0,
-            "what becomes of runs that are late",
-        ),
-        (
-            spec.restart.unwrap_or_default().once,
-            "that lost work is not done again (--at-most-once)",
-        ),
+        (!spec.files_id.is_empty()).then_some("files that travelled along with its stack file"),
+        has_calls.then_some("whom it may call, and who may call it (--calls, --allow-from)"),
+        spec.policy
+            .as_ref()
+            .map(|_| "its policy ('bulkhead policy show')"),
+        spec.workload_api
+            .then_some("certificates for its programs (--workload-api)"),
+        (spec.sandbox != 0).then_some("its sandbox (--sandbox)"),
+        has_tls.then_some("certificates of its ports (--secret NAME,tls=PORT)"),
+        (health.http.is_some() || health.tcp_port != 0).then_some("its health check by HTTP or TCP"),
+        (schedule.overlap != 0 || schedule.deadline_ms != 0).then_some("what becomes of runs that are late"),
+        is_once.then_some("that lost work is not done again (--at-most-once)"),
     ];
-    all.into_iter()
-        .filter(|(has, _)| *has)
-        .map(|(_, what)| what)
-        .collect()
+    all.into_iter().flatten()
 }
 
 struct Export<'a> {
     prefix: String,
     names: &'a Names,
-    resources: Resource,
+    document: Value,
 }
 
 impl Export<'_> {
@@ -98,148 +70,83 @@ impl Export<'_> {
     }
 
     /// Names a resource in the file, and answers what it is called there.
-    fn resource(&mut self, kind: &'static str, name: &str, is_own: bool) -> String {
+    fn resource(&mut self, kind: &str, name: &str, is_own: bool) -> String {
         let short = self.short(name).replace(SLOT, "slot");
         let short = short.replace(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c), "-");
         let is_plain = format!("{}{short}", self.prefix) == name;
-        let said = match (is_own, is_plain) {
+        self.document[kind][&short] = match (is_own, is_plain) {
             (true, true) => json!({}),
             (true, false) => json!({ "name": name }),
             (false, _) => json!({ "external": true, "name": name }),
         };
-        self.resources
-            .entry(kind)
-            .or_default()
-            .insert(short.clone(), said);
         short
     }
 
     fn service(&mut self, spec: &ServiceSpec) -> Value {
-        let mut draft = Draft::of(spec.clone());
-        let plain = service::SERVICE.iter().filter_map(|key| key.written(&mut draft));
-        let egress = spec
-            .egress
-            .iter()
-            .filter_map(|it| Some(Egress::try_from(it).ok()?.to_string()));
-        let number = |it: i64| Some(it).filter(|it| *it != 0);
-        some(plain.chain([
-            ("entrypoint", spec.command.clone().into()),
-            ("command", spec.arguments.clone().into()),
-            ("environment", spec.environment.clone().into()),
-            ("read_only", spec.read_only.into()),
-            ("cap_add", spec.capabilities_added.clone().into()),
-            ("stop_signal", number(spec.stop_signal.into()).into()),
-            ("ulimits", service::ulimits_json(&spec.ulimits)),
-            ("healthcheck", spec.health.as_ref().map_or(Value::Null, health)),
-            ("ports", spec.ports.iter().map(port).collect()),
-            ("networks", self.networks(spec)),
-            ("network_mode", spec.host_network.then_some("host").into()),
-            ("depends_on", self.depends_on(spec)),
-            ("volumes", self.volumes(spec)),
-            ("devices", devices(spec)),
-            ("configs", self.configs(spec)),
-            ("secrets", self.secrets(spec)),
-            ("deploy", deploy(spec)),
-            ("x-egress", egress.collect()),
-            ("x-priority", number(spec.priority.into()).into()),
-        ]))
+        let mut service = exported(SERVICE, &mut Draft::of(spec.clone()));
+        service["networks"] = spec.networks.iter().map(|it| self.network(it)).collect();
+        service["depends_on"] = spec.depends_on.iter().map(|it| self.dependency(it)).collect();
+        service["volumes"] = self.volumes(spec);
+        service["configs"] = spec.configs.iter().map(|it| self.config(it)).collect();
+        service["secrets"] = self.secrets(spec);
+        without_empty(service)
     }
 
-    fn networks(&mut self, spec: &ServiceSpec) -> Value {
-        let mut networks = Map::new();
-        for network in &spec.networks {
-            let is_own = network.name.starts_with(&self.prefix);
-            let short = self.resource("networks", &network.name, is_own);
-            networks.insert(short, some([("aliases", network.aliases.clone().into())]));
-        }
-        networks.into()
+    fn network(&mut self, network: &NetworkMember) -> (String, Value) {
+        let is_own = network.name.starts_with(&self.prefix);
+        let short = self.resource("networks", &network.name, is_own);
+        (short, without_empty(json!({ "aliases": network.aliases })))
     }
 
-    fn depends_on(&self, spec: &ServiceSpec) -> Value {
-        let one = |it: &Dependency| {
-            let condition = match it.state() {
-                DependencyState::Unspecified => "service_started",
-                DependencyState::Completed => "service_completed_successfully",
-            };
-            (self.short(&it.service), json!({ "condition": condition }))
+    fn dependency(&self, it: &Dependency) -> (String, Value) {
+        let condition = match it.state() {
+            DependencyState::Unspecified => "service_started",
+            DependencyState::Completed => "service_completed_successfully",
         };
-        spec.depends_on.iter().map(one).collect::<Map<_, _>>().into()
+        (self.short(&it.service), json!({ "condition": condition }))
     }
 
     fn volumes(&mut self, spec: &ServiceSpec) -> Value {
-        let mount = |kind: &str, source: Value, target: &str, read_only: bool| {
-            some([
-                ("type", kind.into()),
-                ("source", source),
-                ("target", target.into()),
-                ("read_only", read_only.then_some(true).into()),
-            ])
-        };
         let mut all = Vec::new();
-        for volume in &spec.volumes {
-            let source = match &*volume.source {
-                "" => Value::Null,
-                name => self.resource("volumes", name, true).into(),
-            };
-            all.push(mount("volume", source, &volume.path, volume.read_only));
+        for it in &spec.volumes {
+            let source = (!it.source.is_empty()).then(|| self.resource("volumes", &it.source, true));
+            let read_only = it.read_only.then_some(true);
+            all.push(
+                json!({ "type": "volume", "source": source, "target": it.path, "read_only": read_only }),
+            );
         }
-        for memory in &spec.tmpfs {
-            let mut folder = mount("tmpfs", Value::Null, &memory.path, false);
-            if memory.size_bytes > 0 {
-                folder["tmpfs"] = json!({ "size": format!("{}b", memory.size_bytes) });
-            }
-            all.push(folder);
+        for it in &spec.tmpfs {
+            let options = above_0(it.size_bytes).map(|size| json!({ "size": format!("{size}b") }));
+            all.push(json!({ "type": "tmpfs", "target": it.path, "tmpfs": options }));
         }
-        for folder in spec.host_folders.iter().filter(|it| !is_device(&it.source)) {
-            let source = folder.source.as_str().into();
-            all.push(mount("bind", source, &folder.path, folder.read_only));
+        for it in spec.host_folders.iter().filter(|it| !is_device(&it.source)) {
+            let read_only = it.read_only.then_some(true);
+            all.push(
+                json!({ "type": "bind", "source": it.source, "target": it.path, "read_only": read_only }),
+            );
         }
-        all.into()
+        all.into_iter().map(without_empty).collect()
     }
 
-    fn configs(&mut self, spec: &ServiceSpec) -> Value {
-        let one = |config: &ConfigReference| {
-            let name = self.names.get(&config.config_id).unwrap_or(&config.name);
-            file(&self.resource("configs", name, false), &config.path, config.owner)
-        };
-        spec.configs.iter().map(one).collect()
+    fn config(&mut self, config: &ConfigReference) -> Value {
+        let name = self.names.get(&config.config_id).unwrap_or(&config.name);
+        file(&self.resource("configs", name, false), &config.path, config.owner)
     }
 
     fn secrets(&mut self, spec: &ServiceSpec) -> Value {
         let mut all = Vec::new();
-        for secret in spec.secrets.iter().filter(|it| it.tls_port == 0) {
-            let said = [&secret.source, &secret.name]
-                .into_iter()
-                .find(|it| !it.is_empty());
-            let name = self
-                .names
-                .get(&secret.secret_id)
-                .or(said)
-                .cloned()
-                .unwrap_or_default();
-            let path = if secret.path.is_empty() {
-                &secret.name
+        for it in spec.secrets.iter().filter(|it| it.tls_port == 0) {
+            let source = if it.source.is_empty() {
+                &it.name
             } else {
-                &secret.path
+                &it.source
             };
-            all.push(file(&self.resource("secrets", &name, false), path, secret.owner));
+            let name = self.names.get(&it.secret_id).unwrap_or(source);
+            let path = if it.path.is_empty() { &it.name } else { &it.path };
+            all.push(file(&self.resource("secrets", name, false), path, it.owner));
         }
         all.into()
     }
-}
-
-/// The keys whose values a spec has as they are.
-fn written<T>(keys: &[Key<T>], of: &mut T) -> Value {
-    some(keys.iter().filter_map(|key| key.written(of)))
-}
-
-fn devices(spec: &ServiceSpec) -> Value {
-    let one = |it: &HostFolder| {
-        let rights = if it.read_only { "r" } else { "rwm" };
-        format!("{}:{}:{rights}", it.source, it.path)
-    };
-    let devices = spec.host_folders.iter().filter(|it| is_device(&it.source));
-    devices.map(one).collect()
 }
 
 fn file(source: &str, target: &str, owner: Option<FileOwner>) -> Value {
@@ -252,128 +159,32 @@ fn file(source: &str, target: &str, owner: Option<FileOwner>) -> Value {
     file
 }
 
-fn port(it: &PublishedPort) -> Value {
-    some([
-        ("target", it.target.into()),
-        ("published", it.host.to_string().into()),
-        ("protocol", it.udp.then_some("udp").into()),
-        ("mode", (it.mode() == PublishMode::Host).then_some("host").into()),
-        ("host_ip", it.at().map(|it| it.to_string()).into()),
-    ])
-}
-
-fn health(it: &HealthCheck) -> Value {
-    let mut health = written(service::HEALTH, &mut it.clone());
-    if it.none {
-        health["test"] = json!(["NONE"]);
-    } else if !it.command.is_empty() {
-        let command = std::iter::once("CMD").chain(it.command.iter().map(String::as_str));
-        health["test"] = command.collect();
-    }
-    health
-}
-
-fn deploy(spec: &ServiceSpec) -> Value {
-    let spread = |key: &String| json!({ "spread": format!("node.labels.{key}") });
-    let mut placement = written(deploy::PLACEMENT, &mut spec.clone());
-    if !spec.constraints.is_empty() {
-        placement["constraints"] = spec.constraints.iter().map(constraint::text).collect();
-    }
-    if !spec.spread.is_empty() {
-        placement["preferences"] = spec.spread.iter().map(spread).collect();
-    }
-    let policy = |it: Option<UpdatePolicy>| it.map_or(Value::Null, |mut it| written(deploy::UPDATE, &mut it));
-    some([
-        ("mode", spec.global.then_some("global").into()),
-        ("replicas", (!spec.global).then_some(spec.replicas).into()),
-        ("placement", placement),
-        (
-            "resources",
-            some([
-                ("limits", amounts(spec.limit, &[])),
-                ("reservations", amounts(spec.reservation, &spec.resources)),
-            ]),
-        ),
-        (
-            "restart_policy",
-            written(deploy::RESTART, &mut spec.restart.unwrap_or_default()),
-        ),
-        ("update_config", policy(spec.update)),
-        ("rollback_config", policy(spec.rollback)),
-    ])
-}
-
-fn amounts(amounts: Option<Resources>, counted: &[GenericResource]) -> Value {
-    let mut written = written(deploy::AMOUNTS, &mut (amounts.unwrap_or_default(), Vec::new()));
-    let one =
-        |it: &GenericResource| json!({ "discrete_resource_spec": { "kind": it.name, "value": it.amount } });
-    if !counted.is_empty() {
-        written["generic_resources"] = counted.iter().map(one).collect();
-    }
-    written
-}
-
-/// A map without what is missing or empty.
-pub(crate) fn some<K: Into<String>>(entries: impl IntoIterator<Item = (K, Value)>) -> Value {
-    let is_some = |value: &Value| match value {
-        Value::Null => false,
-        Value::String(text) => !text.is_empty(),
-        Value::Array(items) => !items.is_empty(),
-        Value::Object(map) => !map.is_empty(),
-        _ => true,
-    };
-    let entries = entries.into_iter().filter(|(_, value)| is_some(value));
-    entries
-        .map(|(key, value)| (key.into(), value))
-        .collect::<Map<_, _>>()
-        .into()
-}
-
 /// The document as YAML. Texts are in quotes, as in JSON, unless they are plain words.
 pub(super) fn yaml(value: &Value) -> String {
-    let mut text = String::new();
-    lines(value, 0, &mut text);
-    text
-}
-
-fn lines(value: &Value, depth: usize, text: &mut String) {
-    let indent = "  ".repeat(depth);
+    let entry = |(key, value): (&String, &Value)| {
+        let key = scalar(&key.as_str().into());
+        match (value.is_object() || value.is_array()) && !is_empty(value) {
+            true => format!("{key}:\n{}", indented(value)),
+            false => format!("{key}: {}\n", scalar(value)),
+        }
+    };
+    let item = |value: &Value| format!("- {}", indented(value).trim_start());
     match value {
-        Value::Object(map) => {
-            for (key, value) in map {
-                *text += &format!("{indent}{}:", scalar(&key.as_str().into()));
-                below(value, depth + 1, text);
-            }
-        }
-        Value::Array(items) => {
-            for item in items {
-                let mut inner = String::new();
-                lines(item, depth + 1, &mut inner);
-                *text += &format!("{indent}- {}", inner.trim_start());
-            }
-        }
-        other => *text += &format!("{indent}{}\n", scalar(other)),
+        Value::Object(map) => map.iter().map(entry).collect(),
+        Value::Array(items) => items.iter().map(item).collect(),
+        other => format!("{}\n", scalar(other)),
     }
 }
 
-fn below(value: &Value, depth: usize, text: &mut String) {
-    let is_empty =
-        value.as_object().is_some_and(Map::is_empty) || value.as_array().is_some_and(Vec::is_empty);
-    if is_empty || !value.is_object() && !value.is_array() {
-        *text += &format!(" {}\n", scalar(value));
-        return;
-    }
-    text.push('\n');
-    lines(value, depth, text);
+fn indented(value: &Value) -> String {
+    yaml(value).lines().map(|line| format!("  {line}\n")).collect()
 }
 
 fn scalar(value: &Value) -> String {
     const OTHERS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
     let is_plain = |text: &str| {
         text.starts_with(|c: char| c.is_ascii_alphabetic())
-            && text
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || "_-./".contains(c))
+            && is_made_of(text, "_-./")
             && !OTHERS.contains(&&*text.to_lowercase())
     };
     match value.as_str() {

@@ -7,8 +7,8 @@ use super::key::Reader;
 use super::model::Texts;
 use super::yaml::Node;
 use crate::field::{UPDATE_ORDER, Words};
-use crate::quantity::{cpus, millis, size};
-use crate::service::rollout::ratio;
+use crate::quantity::{above_0, cpus, millis, size};
+use crate::service::value::ratio;
 
 /// Where something has a value.
 type Place<T, V> = fn(&mut T) -> &mut V;
@@ -39,33 +39,23 @@ pub(super) enum Field<T: 'static> {
     Word(Words, Place<T, i32>),
     /// Whether the new task comes before the old one goes.
     Order(Place<T, bool>),
+    /// A value that has no place in a spec, and is only shown as this function reads it.
+    Shown(fn(&mut Reader<'_>, &Node) -> Value),
 }
 
 impl<T> Field<T> {
     /// Reads it. The answer is what `stack config` shows. What cannot be read leaves the place as it is: asking for it may already fill in a default.
     pub(super) fn read(&self, it: &mut Reader<'_>, node: &Node, to: &mut T) -> Option<Value> {
         Some(match self {
-            Self::Text(place) => {
-                *place(to) = it.text(node)?;
-                place(to).as_str().into()
-            }
-            Self::Texts(place) => {
-                *place(to) = it.plain_texts(node);
-                place(to).as_slice().into()
-            }
+            Self::Text(place) => put(it.text(node)?, place(to)),
+            Self::Texts(place) => put(it.plain_texts(node), place(to)),
             Self::Pairs(place) => {
                 place(to).extend(it.plain_pairs(node));
                 json!(place(to))
             }
-            Self::Truth(place) => {
-                let value = it.truth(node)?;
-                put(place(to), value)
-            }
+            Self::Truth(place) => put(it.truth(node)?, place(to)),
             Self::Bound(_) if node.text() == Some("-1") => return None,
-            Self::Number(place) | Self::Bound(place) => {
-                let value = it.number(node)?;
-                put(place(to), value)
-            }
+            Self::Number(place) | Self::Bound(place) => put(it.number(node)?, place(to)),
             Self::AtOnce(place) => {
                 let number = it.number(node)?;
                 *place(to) = if number == 0 { limits::REPLICAS } else { number };
@@ -76,18 +66,11 @@ impl<T> Field<T> {
                 it.text(node)?.into()
             }
             Self::Cpus(place) => {
-                let value = it.quantity(node, cpus)?;
-                put(place(to), value);
+                *place(to) = it.quantity(node, cpus)?;
                 processors(*place(to))
             }
-            Self::Size(place) => {
-                let value = it.quantity(node, size)?;
-                put(place(to), value)
-            }
-            Self::Time(place) => {
-                let value = it.quantity(node, millis)?;
-                put(place(to), value)
-            }
+            Self::Size(place) => put(it.quantity(node, size)?, place(to)),
+            Self::Time(place) => put(it.quantity(node, millis)?, place(to)),
             Self::UsualTime(place) => {
                 let time = it.quantity(node, millis)?;
                 *place(to) = time.max(1);
@@ -102,6 +85,7 @@ impl<T> Field<T> {
                 *place(to) = order != 0;
                 UPDATE_ORDER.word(order).into()
             }
+            Self::Shown(read) => read(it, node),
         })
     }
 
@@ -123,31 +107,24 @@ impl<T> Field<T> {
             Self::Pairs(place) => json!(place(of)),
             Self::Truth(place) => place(of).then_some(true).into(),
             Self::AtOnce(place) if *place(of) == limits::REPLICAS => 0.into(),
-            Self::Number(place) | Self::Bound(place) | Self::AtOnce(place) => {
-                above_0((*place(of)).into()).into()
-            }
-            Self::Ratio(place) => above_0((*place(of)).into()).map(thousandths).into(),
+            Self::Number(place) | Self::Bound(place) | Self::AtOnce(place) => above_0(*place(of)).into(),
+            Self::Ratio(place) => above_0(*place(of)).map(thousandths).into(),
             Self::Cpus(place) => above_0(*place(of)).map(|it| thousandths(it).to_string()).into(),
             Self::Size(place) => above_0(*place(of)).map(|it| format!("{it}b")).into(),
             Self::Time(place) | Self::UsualTime(place) => {
                 above_0(*place(of)).map(|it| format!("{it}ms")).into()
             }
-            Self::Word(words, place) => Some(*place(of))
-                .filter(|it| *it != 0)
-                .map(|it| words.word(it))
-                .into(),
+            Self::Word(words, place) => (*place(of) != 0).then(|| words.word(*place(of))).into(),
             Self::Order(place) => place(of).then(|| UPDATE_ORDER.word(1)).into(),
+            Self::Shown(_) => Value::Null,
         }
     }
 }
 
-fn put<V: Copy + Into<Value>>(place: &mut V, value: V) -> Value {
-    *place = value;
+/// Stores a value, and returns it as it is shown. The value comes first, so that one that cannot be read never asks for its place.
+fn put<V: Clone + Into<Value>>(value: V, place: &mut V) -> Value {
+    place.clone_from(&value);
     value.into()
-}
-
-fn above_0(number: u64) -> Option<u64> {
-    Some(number).filter(|it| *it > 0)
 }
 
 #[allow(clippy::cast_precision_loss, reason = "nobody has so many processors")]

@@ -37,36 +37,26 @@ pub(super) fn layer(
         let added = beside(&folder.join(&it.source), &it.target, &mut entries);
         added.map_err(|reason| unreadable(&it.target, reason))?;
     }
-    let configs = service
-        .spec
+    let spec = &service.spec;
+    let mut targets: Vec<&String> = service.beside.iter().map(|it| &it.target).collect();
+    for config in spec
         .configs
         .iter()
-        .filter(|it| !application.keeps_config(&it.name));
-    for config in configs.clone() {
-        let said = application
-            .configs
-            .get(&config.name)
-            .ok_or_else(|| "the config is gone".to_owned());
-        let owner = config.owner.unwrap_or(of_root(0o444));
-        let added = said
-            .and_then(|said| config_content(folder, said, variables))
-            .and_then(|content| add(&mut entries, &config.path, Some(content), owner));
-        added.map_err(|reason| unreadable(&config.path, reason))?;
-    }
-    let spec = &service.spec;
-    let mounted = || {
-        spec.volumes
-            .iter()
-            .map(|it| &it.path)
-            .chain(spec.tmpfs.iter().map(|it| &it.path))
-    };
-    for target in service
-        .beside
-        .iter()
-        .map(|it| &it.target)
-        .chain(configs.map(|it| &it.path))
+        .filter(|it| !application.keeps_config(&it.name))
     {
-        if let Some(over) = mounted().find(|volume| Path::new(target).starts_with(volume)) {
+        let owner = config.owner.unwrap_or(of_root(0o444));
+        let content = match application.configs.get(&config.name) {
+            Some(said) => config_content(folder, said, variables),
+            None => Err("the config is gone".to_owned()),
+        };
+        let added = content.and_then(|content| add(&mut entries, &config.path, Some(content), owner));
+        added.map_err(|reason| unreadable(&config.path, reason))?;
+        targets.push(&config.path);
+    }
+    for target in targets {
+        let volumes = spec.volumes.iter().map(|it| &it.path);
+        let mut mounted = volumes.chain(spec.tmpfs.iter().map(|it| &it.path));
+        if let Some(over) = mounted.find(|path| Path::new(target).starts_with(path)) {
             let reason = format!("it would be below what is mounted at {over}, and not seen");
             let help = "mount it somewhere else, and have the program read it there";
             return Err(Refusal::new(Code::BadField, place(target), reason, help));
@@ -75,10 +65,15 @@ pub(super) fn layer(
     if entries.is_empty() {
         return Ok(None);
     }
-    with_folders(&mut entries);
-    let entries = entries
-        .iter()
-        .map(|(path, (content, owner))| (&**path, content.as_deref(), *owner));
+    // The folders on the way to each file.
+    for path in entries.keys().cloned().collect::<Vec<_>>() {
+        for (end, _) in path.match_indices('/') {
+            let folder = entries.entry(path[..end].to_owned());
+            folder.or_insert((None, of_root(0o755)));
+        }
+    }
+    let entries = entries.iter();
+    let entries = entries.map(|(path, (content, owner))| (&**path, content.as_deref(), *owner));
     Ok(Some(image::tar(entries).expect("memory takes everything")))
 }
 
@@ -88,18 +83,15 @@ pub(super) fn config_content(
     config: &Resource,
     variables: &Variables,
 ) -> Result<Vec<u8>, String> {
-    if let Some(path) = &config.file {
-        return read(&folder.join(path));
-    }
-    let text = match (&config.content, &config.environment) {
-        (Some(text), _) => text.clone(),
-        (None, Some(name)) => {
-            let value = variables.get(name).map(str::to_owned);
-            value.ok_or_else(|| format!("the variable {name} has no value"))?
+    match (&config.file, &config.content, &config.environment) {
+        (Some(path), ..) => read(&folder.join(path)),
+        (_, Some(text), _) => Ok(text.clone().into()),
+        (.., Some(name)) => {
+            let value = variables.get(name).map(Vec::from);
+            value.ok_or_else(|| format!("the variable {name} has no value"))
         }
-        (None, None) => return Err("it does not say its content: write file: PATH".to_owned()),
-    };
-    Ok(text.into_bytes())
+        _ => Err("it does not say its content: write file: PATH".to_owned()),
+    }
 }
 
 /// Adds a file, or a folder with all that is in it.
@@ -122,11 +114,8 @@ fn beside(path: &Path, target: &str, entries: &mut Entries) -> Result<(), String
         let name = inner.file_name().into_string();
         let name = name.map_err(|_| "a file's name is not UTF-8".to_owned())?;
         if inner.file_type().map_err(said)?.is_symlink() {
-            let link = inner.path();
-            return Err(format!(
-                "{}: links do not travel along; put the file itself there",
-                link.display()
-            ));
+            let why = "links do not travel along; put the file itself there";
+            return Err(format!("{}: {why}", inner.path().display()));
         }
         beside(&inner.path(), &format!("{target}/{name}"), entries)?;
     }
@@ -137,35 +126,14 @@ fn read(path: &Path) -> Result<Vec<u8>, String> {
     content(path, BYTES).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-fn add(
-    entries: &mut Entries,
-    target: &str,
-    content: Option<Vec<u8>>,
-    owner: FileOwner,
-) -> Result<(), String> {
-    entries.insert(target.trim_start_matches('/').to_owned(), (content, owner));
-    let bytes: usize = entries
-        .values()
-        .filter_map(|(content, _)| content.as_ref())
-        .map(Vec::len)
-        .sum();
-    match bytes > BYTES || entries.len() > ENTRIES {
-        true => Err(format!(
-            "files that travel along have {} MiB and {ENTRIES} entries at most",
-            BYTES >> 20
-        )),
-        false => Ok(()),
+fn add(entries: &mut Entries, path: &str, content: Option<Vec<u8>>, owner: FileOwner) -> Result<(), String> {
+    entries.insert(path.trim_start_matches('/').to_owned(), (content, owner));
+    let contents = entries.values().flat_map(|(content, _)| content);
+    if contents.map(Vec::len).sum::<usize>() > BYTES || entries.len() > ENTRIES {
+        let most = format!("{} MiB and {ENTRIES} entries", BYTES >> 20);
+        return Err(format!("files that travel along have {most} at most"));
     }
-}
-
-/// Adds the folders on the way to each file.
-fn with_folders(entries: &mut Entries) {
-    let ways = entries
-        .keys()
-        .flat_map(|path| path.match_indices('/').map(|(end, _)| path[..end].to_owned()));
-    for way in ways.collect::<Vec<_>>() {
-        entries.entry(way).or_insert((None, of_root(0o755)));
-    }
+    Ok(())
 }
 
 #[cfg(test)]

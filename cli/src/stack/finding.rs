@@ -1,7 +1,5 @@
 //! What a stack file has that is wrong, not allowed, or worth a word: each with its place, and all in one answer.
 
-use std::fmt;
-
 use bulkhead_proto::text::printable;
 use serde::{Serialize, Serializer};
 
@@ -114,6 +112,13 @@ kinds! {
     Ignored = "ignored", Warned;
 }
 
+impl Kind {
+    /// What is undefined, for the kinds that say so: "volume", "secret" and so on.
+    pub(super) fn noun(self) -> &'static str {
+        self.name().trim_start_matches("undefined-")
+    }
+}
+
 impl Serialize for Kind {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.serialize_str(self.name())
@@ -141,24 +146,31 @@ pub(crate) struct Finding {
 }
 
 impl Finding {
-    fn place(&self) -> (&str, usize, &str) {
-        (&self.file, self.line, &self.key)
-    }
-}
-
-impl fmt::Display for Finding {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { line, key, what, .. } = self;
-        let file = &self.file;
-        let key = match key.as_str() {
+    /// As people read it. `stack_file` is the name of the stack file itself.
+    pub(super) fn shown(&self, stack_file: &str) -> String {
+        let file = if self.file.is_empty() {
+            stack_file
+        } else {
+            &self.file
+        };
+        let key = match self.key.as_str() {
             "" => String::new(),
             key => format!(" {}:", printable(key)),
         };
-        write!(f, "{}:{line}:{key} {}", printable(file), printable(what))?;
+        let first = format!(
+            "{}:{}:{key} {}",
+            printable(file),
+            self.line,
+            printable(&self.what)
+        );
         match self.help.as_str() {
-            "" => Ok(()),
-            help => write!(f, "\n    {}", printable(help)),
+            "" => first,
+            help => format!("{first}\n    {}", printable(help)),
         }
+    }
+
+    fn place(&self) -> (&str, usize, &str) {
+        (&self.file, self.line, &self.key)
     }
 }
 
@@ -203,9 +215,10 @@ impl Findings {
         self.0.iter().any(|it| it.place() == place)
     }
 
-    /// In the order of files and lines.
-    pub(super) fn sorted(self) -> Vec<Finding> {
-        let mut all = self.0;
+    /// Those of one weight, in the order of files and lines.
+    pub(super) fn of(&self, weight: Weight) -> Vec<Finding> {
+        let mut all = self.0.clone();
+        all.retain(|it| it.kind.weight() == weight);
         all.sort_by(|one, other| one.place().cmp(&other.place()));
         all
     }

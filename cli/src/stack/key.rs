@@ -2,13 +2,14 @@
 //! the documentation follow from the same tables.
 
 use std::path::Path;
+use std::rc::Rc;
 
 use serde_json::{Map, Value as Json};
 
 use super::field::Field;
 use super::finding::{Findings, Kind};
 use super::merge::keyed;
-use super::model::Texts;
+use super::model::{Service, Texts};
 use super::variables::Variables;
 use super::yaml::{Node, Place, Value};
 use crate::field::Words;
@@ -31,10 +32,15 @@ pub(super) enum Fate {
     Unsupported,
 }
 
+/// A name with its value, if it has one, and where it is written.
+pub(super) type Pair = (String, Option<String>, Place);
+
 /// How the value of a key is read into something.
 type Read<T> = fn(&mut Reader<'_>, &Node, &mut T);
 
-/// A key that can stand in some map.
+/// A key that can stand in some map, which is read into a `T`.
+///
+/// Where a method follows the constructor, the compiler needs to be told `T` for the closures: `Key::<Draft>::field(…).note(…)`.
 pub(super) struct Key<T: 'static> {
     /// Several that are alike stand in one entry, with blanks between.
     pub(super) names: &'static str,
@@ -42,97 +48,128 @@ pub(super) struct Key<T: 'static> {
     /// What to know about it: for people whose file has it, and for the documentation.
     pub(super) note: &'static str,
     how: How<T>,
+    export: Option<fn(&mut T) -> Json>,
 }
 
 enum How<T: 'static> {
-    Not,
-    By(Read<T>),
-    As(Field<T>),
-    /// As another key of the same map, which its note names. What that says itself counts.
+    Unread,
+    Custom(Read<T>),
+    Field(Field<T>),
+    /// As another key of the same map, which its note names. If the file has both, the other key counts.
     Same,
 }
 
 impl<T> Key<T> {
-    const fn new(names: &'static str, fate: Fate, note: &'static str, how: How<T>) -> Self {
+    const fn new(names: &'static str, how: How<T>) -> Self {
         Self {
             names,
-            fate,
-            note,
+            fate: Fate::Honoured,
+            note: "",
             how,
+            export: None,
         }
     }
 
-    /// A value that a spec has as it is.
-    pub(super) const fn field(name: &'static str, note: &'static str, field: Field<T>) -> Self {
-        Self::new(name, Fate::Honoured, note, How::As(field))
+    /// A key whose value a spec has as it is. That is all that reading, `stack config` and `stack export` need to know.
+    pub(super) const fn field(name: &'static str, field: Field<T>) -> Self {
+        Self::new(name, How::Field(field))
     }
 
-    pub(super) const fn honoured(names: &'static str, note: &'static str, read: Read<T>) -> Self {
-        Self::new(names, Fate::Honoured, note, How::By(read))
+    /// A key that a function reads and shows.
+    pub(super) const fn custom(names: &'static str, read: Read<T>) -> Self {
+        Self::new(names, How::Custom(read))
     }
 
-    /// Another way to write a key, whose path the note has after this word.
+    /// A key whose value is not read with the others of its map: either elsewhere, or not at all.
+    pub(super) const fn unread(names: &'static str) -> Self {
+        Self::new(names, How::Unread)
+    }
+
+    /// Another way to write a key. The note is "as " and the path of that key.
     pub(super) const fn same(name: &'static str, note: &'static str) -> Self {
-        Self::new(name, Fate::Honoured, note, How::Same)
+        Self::new(name, How::Same).note(note)
     }
 
-    /// A key that is looked at by itself, before or after the others.
-    pub(super) const fn elsewhere(names: &'static str, note: &'static str) -> Self {
-        Self::new(names, Fate::Honoured, note, How::Not)
+    /// Says what `stack export` writes for the key. Null and empty values are left out.
+    pub(super) const fn export(mut self, write: fn(&mut T) -> Json) -> Self {
+        self.export = Some(write);
+        self
     }
 
-    pub(super) const fn later(name: &'static str, note: &'static str, field: Field<T>) -> Self {
-        Self::new(name, Fate::Later, note, How::As(field))
+    const fn with(self, fate: Fate, note: &'static str) -> Self {
+        Self { fate, note, ..self }
     }
 
-    pub(super) const fn refused(names: &'static str, note: &'static str, read: Read<T>) -> Self {
-        Self::new(names, Fate::Refused, note, How::By(read))
+    pub(super) const fn note(self, note: &'static str) -> Self {
+        self.with(Fate::Honoured, note)
     }
 
-    pub(super) const fn reported(names: &'static str, note: &'static str) -> Self {
-        Self::new(names, Fate::Reported, note, How::Not)
+    pub(super) const fn later(self, note: &'static str) -> Self {
+        self.with(Fate::Later, note)
     }
 
-    pub(super) const fn accepted(names: &'static str, note: &'static str) -> Self {
-        Self::new(names, Fate::Accepted, note, How::Not)
+    pub(super) const fn refused(self, note: &'static str) -> Self {
+        self.with(Fate::Refused, note)
     }
 
-    pub(super) const fn unsupported(names: &'static str, note: &'static str) -> Self {
-        Self::new(names, Fate::Unsupported, note, How::Not)
+    pub(super) const fn reported(self, note: &'static str) -> Self {
+        self.with(Fate::Reported, note)
     }
 
-    /// Its name, and its value in a stack file that says what `of` has; nothing where it is not read as it stands.
-    pub(super) fn written(&self, of: &mut T) -> Option<(&'static str, Json)> {
-        match &self.how {
-            How::As(field) => Some((self.names, field.written(of))),
-            How::By(_) | How::Same | How::Not => None,
-        }
+    pub(super) const fn accepted(self, note: &'static str) -> Self {
+        self.with(Fate::Accepted, note)
     }
+
+    pub(super) const fn unsupported(self, note: &'static str) -> Self {
+        self.with(Fate::Unsupported, note)
+    }
+}
+
+/// The map of a stack file that says with these keys what `of` has.
+pub(super) fn exported<T>(keys: &[Key<T>], of: &mut T) -> Json {
+    let entry = |key: &Key<T>| match (key.export, &key.how) {
+        (Some(write), _) => (key.names, write(of)),
+        (None, How::Field(field)) => (key.names, field.written(of)),
+        (None, _) => (key.names, Json::Null),
+    };
+    without_empty(keys.iter().map(entry).collect())
+}
+
+/// A map without its entries that are null or empty.
+pub(crate) fn without_empty(mut map: Json) -> Json {
+    if let Json::Object(entries) = &mut map {
+        entries.retain(|_, value| !is_empty(value) && *value != "");
+    }
+    map
+}
+
+/// Whether a value is null, or a list or map without entries.
+pub(super) fn is_empty(value: &Json) -> bool {
+    value.is_null()
+        || value.as_array().is_some_and(Vec::is_empty)
+        || value.as_object().is_some_and(Map::is_empty)
 }
 
 /// What reading needs to know, and where everything goes that is no part of a spec.
 pub(super) struct Reader<'a> {
-    pub(super) findings: &'a mut Findings,
+    pub(super) findings: Findings,
     pub(super) variables: &'a Variables,
     /// The stack file's folder.
     pub(super) folder: &'a Path,
-    /// What `stack config` shows of what is being read.
-    pub(super) shown: Map<String, Json>,
-    /// What the cluster does otherwise than the service asks for that is being read.
-    pub(super) notes: Vec<String>,
-    /// Why it cannot be deployed, though the file is good.
-    pub(super) mistakes: Vec<String>,
+    /// The service that is being read, but for its spec: what `stack config` shows of it, its notes and its mistakes.
+    pub(super) service: Service,
+    /// The names that services refer to, each with the kind of finding that it is if the file does not define it.
+    pub(super) references: Vec<(Kind, String, Place)>,
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(findings: &'a mut Findings, variables: &'a Variables, folder: &'a Path) -> Self {
+    pub(super) fn new(findings: Findings, variables: &'a Variables, folder: &'a Path) -> Self {
         Self {
             findings,
             variables,
             folder,
-            shown: Map::new(),
-            notes: Vec::new(),
-            mistakes: Vec::new(),
+            service: Service::default(),
+            references: Vec::new(),
         }
     }
 
@@ -145,10 +182,8 @@ impl<'a> Reader<'a> {
         }
         let mut known = Vec::new();
         for (name, value) in node.entries() {
-            match keys
-                .iter()
-                .position(|key| key.names.split(' ').any(|it| *it == **name))
-            {
+            let has_name = |key: &Key<T>| key.names.split(' ').any(|it| *it == **name);
+            match keys.iter().position(has_name) {
                 Some(at) => known.push((at, &**name, value)),
                 None if name.starts_with("x-") => {}
                 None => self.unknown(&value.place, name, names()),
@@ -157,11 +192,11 @@ impl<'a> Reader<'a> {
         known.sort_by_key(|(at, ..)| *at);
         for (at, name, value) in known {
             let key = &keys[at];
-            self.say(key, name, value);
+            self.say(key, name, &value.place);
             match &key.how {
-                How::Not => {}
-                How::By(read) => read(self, value, into),
-                How::As(field) => {
+                How::Unread => {}
+                How::Custom(read) => read(self, value, into),
+                How::Field(field) => {
                     let shown = field.read(self, value, into);
                     self.show(&field.shown(name), shown);
                 }
@@ -174,52 +209,67 @@ impl<'a> Reader<'a> {
     }
 
     /// Says what becomes of a key, where that is not what its author means.
-    fn say<T>(&mut self, key: &Key<T>, name: &str, node: &Node) {
+    fn say<T>(&mut self, key: &Key<T>, name: &str, place: &Place) {
+        let note = key.note;
         match key.fate {
             Fate::Honoured | Fate::Refused | Fate::Accepted => {}
-            Fate::Later => self.notes.push(format!("'{name}' has no effect: {}", key.note)),
-            Fate::Reported => {
-                let what = format!("{name} has no effect");
-                self.findings.add(Kind::Ignored, &node.place, what, key.note);
-            }
-            Fate::Unsupported => {
-                let what = format!("there is no {name} here");
-                self.findings.add(Kind::Unsupported, &node.place, what, key.note);
-            }
+            Fate::Later => self.note(format!("'{name}' has no effect: {note}")),
+            Fate::Reported => self.add(Kind::Ignored, place, format!("{name} has no effect"), note),
+            Fate::Unsupported => self.add(Kind::Unsupported, place, format!("there is no {name} here"), note),
         }
     }
 
     /// Reads a part of a service, which is shown under this name.
     pub(super) fn part<T>(&mut self, name: &str, node: &Node, keys: &[Key<T>], into: &mut T) {
-        let known = match self.shown.remove(name) {
+        let known = match self.service.shown.remove(name) {
             Some(Json::Object(known)) => known,
             _ => Map::new(),
         };
-        let whole = std::mem::replace(&mut self.shown, known);
+        let whole = std::mem::replace(&mut self.service.shown, known);
         self.fields(node, keys, into);
-        let part = std::mem::replace(&mut self.shown, whole);
+        let part = std::mem::replace(&mut self.service.shown, whole);
         self.show(name, part);
     }
 
-    /// Reads something that is shown otherwise than it is written.
-    pub(super) fn item<T>(&mut self, node: &Node, keys: &[Key<T>], into: &mut T) {
-        let whole = std::mem::take(&mut self.shown);
-        self.fields(node, keys, into);
-        self.shown = whole;
+    /// Reads a map over its defaults, and shows nothing of it.
+    pub(super) fn item<T>(&mut self, node: &Node, keys: &[Key<T>], mut defaults: T) -> T {
+        let whole = std::mem::take(&mut self.service.shown);
+        self.fields(node, keys, &mut defaults);
+        self.service.shown = whole;
+        defaults
     }
 
-    /// Shows a value, unless it is an empty list or map.
+    /// Shows a value, unless it is null or an empty list or map.
     pub(super) fn show(&mut self, name: &str, value: impl Into<Json>) {
         let value = value.into();
-        let is_empty = match &value {
-            Json::Null => true,
-            Json::Array(items) => items.is_empty(),
-            Json::Object(map) => map.is_empty(),
-            _ => false,
-        };
-        if !is_empty {
-            self.shown.insert(name.to_owned(), value);
+        if !is_empty(&value) {
+            self.service.shown.insert(name.to_owned(), value);
         }
+    }
+
+    /// Notes that the cluster does otherwise than the service asks for.
+    pub(super) fn note(&mut self, note: impl Into<String>) {
+        self.service.notes.push(note.into());
+    }
+
+    /// Notes why the service cannot be deployed, though the file is good.
+    pub(super) fn mistake(&mut self, why: impl Into<String>) {
+        self.service.mistakes.push(why.into());
+    }
+
+    pub(super) fn refer(&mut self, undefined: Kind, name: &str, place: &Place) {
+        self.references.push((undefined, name.to_owned(), place.clone()));
+    }
+
+    /// Adds a finding.
+    pub(super) fn add(
+        &mut self,
+        kind: Kind,
+        place: &Place,
+        what: impl Into<String>,
+        help: impl Into<String>,
+    ) {
+        self.findings.add(kind, place, what, help);
     }
 
     fn unknown(&mut self, place: &Place, name: &str, known: impl Iterator<Item = &'static str>) {
@@ -230,7 +280,7 @@ impl<'a> Reader<'a> {
             None => "correct or remove it; what begins with 'x-' is for yourself".to_owned(),
         };
         let what = format!("there is no key '{name}' here");
-        self.findings.add(Kind::UnknownKey, place, what, help);
+        self.add(Kind::UnknownKey, place, what, help);
     }
 
     /// Says that another kind of value is due.
@@ -242,11 +292,11 @@ impl<'a> Reader<'a> {
             Value::Map(_) => "a map",
         };
         let what = format!("{due} is due here, and this is {is}");
-        self.findings.add(Kind::WrongType, &node.place, what, help);
+        self.add(Kind::WrongType, &node.place, what, help);
     }
 
     pub(super) fn bad(&mut self, place: &Place, what: impl Into<String>, help: impl Into<String>) {
-        self.findings.add(Kind::BadValue, place, what, help);
+        self.add(Kind::BadValue, place, what, help);
     }
 
     /// The items of a list; anything else is a finding.
@@ -258,7 +308,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The entries of a map; anything else is a finding.
-    pub(super) fn entries<'n>(&mut self, node: &'n Node) -> &'n [(std::rc::Rc<str>, Node)] {
+    pub(super) fn entries<'n>(&mut self, node: &'n Node) -> &'n [(Rc<str>, Node)] {
         if let Value::Text(_) | Value::List(_) = node.value {
             self.wrong(node, "a map", "write NAME: and what belongs to it below");
         }
@@ -275,14 +325,10 @@ impl<'a> Reader<'a> {
 
     /// A text, number or truth value; nothing where nothing is written.
     pub(super) fn text(&mut self, node: &Node) -> Option<String> {
-        match &node.value {
-            Value::Text(text) => Some(text.to_string()),
-            Value::Null => None,
-            _ => {
-                self.wrong(node, "a text", "write one value");
-                None
-            }
+        if let Value::List(_) | Value::Map(_) = node.value {
+            self.wrong(node, "a text", "write one value");
         }
+        node.text().map(str::to_owned)
     }
 
     /// A text that is read further; where it cannot be, that is a finding.
@@ -290,7 +336,7 @@ impl<'a> Reader<'a> {
         &mut self,
         node: &Node,
         due: &str,
-        parse: impl FnOnce(&str) -> Option<T>,
+        parse: impl Fn(&str) -> Option<T>,
     ) -> Option<T> {
         let text = self.text(node)?;
         let parsed = parse(text.trim());
@@ -333,16 +379,12 @@ impl<'a> Reader<'a> {
 
     /// A list of texts with their places; one alone is a list, too.
     pub(super) fn texts(&mut self, node: &Node) -> Vec<(Place, String)> {
-        let items = match &node.value {
-            Value::List(items) => &items[..],
-            Value::Map(_) => {
-                self.wrong(node, "a list", "write each item on a line that begins with '- '");
-                return Vec::new();
-            }
-            _ => std::slice::from_ref(node),
-        };
+        if let Value::Map(_) = node.value {
+            self.wrong(node, "a list", "write each item on a line that begins with '- '");
+            return Vec::new();
+        }
         let one = |item: &Node| Some((item.place.clone(), self.text(item)?));
-        items.iter().filter_map(one).collect()
+        node.one_or_more().iter().filter_map(one).collect()
     }
 
     /// The same without places.
@@ -365,7 +407,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Names with texts: a map, or a list of `NAME=value`. A value that is missing is none.
-    pub(super) fn pairs(&mut self, node: &Node) -> Vec<(String, Option<String>, Place)> {
+    pub(super) fn pairs(&mut self, node: &Node) -> Vec<Pair> {
         if let Value::Text(_) = node.value {
             self.wrong(node, "a map", "write NAME: value, each on a line of its own");
             return Vec::new();
@@ -373,18 +415,13 @@ impl<'a> Reader<'a> {
         for item in node.items().iter().filter(|it| it.text().is_none()) {
             self.wrong(item, "a text", "write NAME=value");
         }
-        let one = |(name, value): &(std::rc::Rc<str>, Node)| {
-            let text = self.text(value);
-            (name.to_string(), text, value.place.clone())
-        };
+        let one = |(name, node): &(Rc<str>, Node)| (name.to_string(), self.text(node), node.place.clone());
         keyed(node).entries().iter().map(one).collect()
     }
 
     /// [`Reader::pairs`] where a missing value is an empty one.
     pub(super) fn plain_pairs(&mut self, node: &Node) -> Texts {
-        let pairs = self.pairs(node).into_iter();
-        pairs
-            .map(|(name, value, _)| (name, value.unwrap_or_default()))
-            .collect()
+        let plain = |(name, value, _): Pair| (name, value.unwrap_or_default());
+        self.pairs(node).into_iter().map(plain).collect()
     }
 }

@@ -26,22 +26,17 @@ pub(super) fn merge(base: &Node, over: &Node) -> Node {
         return over.clone();
     }
     let name = over.place.name();
-    if KEYED.contains(&name) && (matches!(base.value, Value::List(_)) || matches!(over.value, Value::List(_)))
-    {
+    let is_list = |it: &Node| matches!(it.value, Value::List(_));
+    if KEYED.contains(&name) && (is_list(base) || is_list(over)) {
         return merge_maps(&keyed(base), &keyed(over));
     }
-    if JOINED.contains(&name) && [base, over].iter().any(|it| matches!(it.value, Value::Text(_))) {
+    if JOINED.contains(&name) && base.text().or(over.text()).is_some() {
         return merge(&listed(base), &listed(over));
     }
     match (&base.value, &over.value) {
         (Value::Map(_), Value::Map(_)) => merge_maps(base, over),
-        (Value::List(first), Value::List(second)) if !REPLACED.contains(&name) => {
-            let items = first.iter().chain(second.iter()).cloned().collect();
-            let value = Value::List(Rc::new(items));
-            Node {
-                value,
-                ..over.clone()
-            }
+        (Value::List(_), Value::List(_)) if !REPLACED.contains(&name) => {
+            over.with(Value::List(Rc::new([base.items(), over.items()].concat())))
         }
         // `web:` alone says nothing new.
         (_, Value::Null) => base.clone(),
@@ -52,10 +47,7 @@ pub(super) fn merge(base: &Node, over: &Node) -> Node {
 /// One text as the list that it stands for.
 fn listed(node: &Node) -> Node {
     match &node.value {
-        Value::Text(_) => Node {
-            value: Value::List(Rc::new(vec![node.clone()])),
-            ..node.clone()
-        },
+        Value::Text(_) => node.with(Value::List(Rc::new(vec![node.clone()]))),
         _ => node.clone(),
     }
 }
@@ -71,28 +63,16 @@ fn merge_maps(base: &Node, over: &Node) -> Node {
             (None, _) => entries.push((key.clone(), node.clone())),
         }
     }
-    let value = Value::Map(Rc::new(entries));
-    Node {
-        value,
-        ..over.clone()
-    }
+    over.with_entries(entries)
 }
 
 /// What is left when everything is merged: without what was taken out.
 pub(super) fn settled(node: &Node) -> Node {
-    let value = match &node.value {
-        Value::Map(map) => {
-            let left = map.iter().filter(|(_, node)| node.merge != Merge::Remove);
-            Value::Map(Rc::new(
-                left.map(|(key, node)| (key.clone(), settled(node))).collect(),
-            ))
-        }
-        other => other.clone(),
+    let Value::Map(map) = &node.value else {
+        return node.clone();
     };
-    Node {
-        value,
-        ..node.clone()
-    }
+    let left = map.iter().filter(|(_, node)| node.merge != Merge::Remove);
+    node.with_entries(left.map(|(key, node)| (key.clone(), settled(node))).collect())
 }
 
 /// A list of `NAME=value`, or of names, as the map that it stands for. Variables are found by their names.
@@ -101,14 +81,10 @@ pub(super) fn keyed(node: &Node) -> Node {
         return node.clone();
     };
     let by_name = !matches!(node.place.name(), "depends_on" | "networks");
-    let separator: &[char] = if node.place.name() == "extra_hosts" {
-        &['=', ':']
-    } else {
-        &['=']
-    };
+    let is_separator = |c: char| c == '=' || (c == ':' && node.place.name() == "extra_hosts");
     let one = |item: &Node| {
         let text = item.text()?;
-        let (name, value) = match text.split_once(separator) {
+        let (name, value) = match text.split_once(is_separator) {
             Some((name, value)) => (name, Value::Text(value.into())),
             None => (text, Value::Null),
         };
@@ -124,9 +100,5 @@ pub(super) fn keyed(node: &Node) -> Node {
         entries.retain(|(known, _)| *known != name); // the last one counts
         entries.push((name, value));
     }
-    let value = Value::Map(Rc::new(entries));
-    Node {
-        value,
-        ..node.clone()
-    }
+    node.with_entries(entries)
 }

@@ -30,7 +30,7 @@ use std::path::Path;
 use bulkhead_proto::wire::ServiceSpec;
 use serde_json::Value;
 
-pub(crate) use export::some;
+pub(crate) use key::without_empty;
 use project::{Options, read};
 pub(crate) use table::keys;
 pub(crate) use verb::{StackVerb, run};
@@ -68,6 +68,6 @@ fn host_network(it: &mut Reader<'_>, place: &Place) {
     let what =
         "in the host's network a task listens and calls as a program of the host, which has to be granted";
     let help = "leave it out where you can: other services call it by its name, and whoever is outside by 'ports', with mode: host on the node itself. Otherwise let the host offer it, and 'bulkhead grant create host-network'";
-    it.findings.add(Kind::HostNetwork, place, what, help);
+    it.add(Kind::HostNetwork, place, what, help);
     it.findings.grantable();
 }

@@ -56,9 +56,9 @@ impl Application {
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Service {
     pub(crate) name: String,
-    /// What the file says.
+    /// What `stack config` shows of it.
     #[serde(flatten)]
-    pub(crate) said: Map<String, Value>,
+    pub(crate) shown: Map<String, Value>,
     /// What becomes of it. Everything that it names is called as in the file.
     #[serde(skip)]
     pub(crate) spec: ServiceSpec,
@@ -110,6 +110,11 @@ pub(crate) struct Resource {
 }
 
 impl Resource {
+    /// An option of its driver; empty if the file does not give it.
+    pub(crate) fn option(&self, name: &str) -> &str {
+        self.driver_opts.get(name).map_or("", String::as_str)
+    }
+
     /// Whether it is the network that Docker has for programs of the host.
     pub(crate) fn is_of_host(&self) -> bool {
         self.external && self.name == "host"

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 
 use clap::Args;
 
@@ -43,14 +42,11 @@ pub(crate) struct Options {
 }
 
 pub(super) const FILE: &[Key<Application>] = &[
-    Key::accepted("version", ""),
-    Key::field(
-        "name",
-        "the stack's name, unless the command says another",
-        Text(|it| it.name.get_or_insert_default()),
-    ),
-    Key::elsewhere("services networks volumes configs secrets include", ""),
-    Key::unsupported("models", "run the model as a service"),
+    Key::unread("version").accepted(""),
+    Key::<Application>::field("name", Text(|it| it.name.get_or_insert_default()))
+        .note("the stack's name, unless the command says another"),
+    Key::unread("services networks volumes configs secrets include"),
+    Key::unread("models").unsupported("run the model as a service"),
 ];
 
 /// Other files that one includes.
@@ -63,13 +59,9 @@ struct Include {
 }
 
 const INCLUDE: &[Key<Include>] = &[
-    Key::honoured("path", "", |it, node, to| to.paths = it.texts(node)),
-    Key::field(
-        "project_directory",
-        "",
-        Text(|it| it.folder.get_or_insert_default()),
-    ),
-    Key::field("env_file", "", Texts(|it| &mut it.env_files)),
+    Key::custom("path", |it, node, to| to.paths = it.texts(node)),
+    Key::field("project_directory", Text(|it| it.folder.get_or_insert_default())),
+    Key::field("env_file", Texts(|it| &mut it.env_files)),
 ];
 
 /// Reads stack files, with the variables that were known. What is wrong with the files is part of the answer.
@@ -82,22 +74,21 @@ pub(crate) fn read(options: &Options) -> (Application, Variables) {
     };
     // The shell's variables win over those of files.
     let variables = Variables::new(options.variables.iter().cloned());
-    let variables = extended_by(variables, &options.env_files, folder, &mut findings);
+    let variables = extended_by(&variables, &options.env_files, folder, &mut findings);
     let mut files = Files {
-        folder,
-        variables: &variables,
-        findings: &mut findings,
+        reader: Reader::new(findings, &variables, folder),
         loaded: BTreeMap::new(),
         whole: None,
     };
     for (number, path) in options.files.iter().enumerate() {
-        // Findings name the other files.
+        // Findings name only the other files.
         let name = if number == 0 {
             String::new()
         } else {
-            files.shown(path)
+            relative(path, folder)
         };
-        if let Some(node) = files.load(path, &Source::of(name, folder), None, &variables) {
+        let whole = Place::of(&Source::of(name, folder));
+        if let Some(node) = files.load(path, &whole, &whole, &variables) {
             let node = files.include(node, CHAIN);
             files.whole = Some(match files.whole.take() {
                 Some(base) => merge(&base, &node),
@@ -106,14 +97,9 @@ pub(crate) fn read(options: &Options) -> (Application, Variables) {
         }
     }
     let whole = files.extended_whole();
-    let mut reader = Reader::new(&mut findings, &variables, folder);
-    let application = whole.map(|whole| assemble(&mut reader, &whole, &options.profiles));
-    let file = first
-        .file_name()
-        .unwrap_or_default()
-        .to_string_lossy()
-        .into_owned();
-    (judged(file, application, findings), variables)
+    let mut application = judged(files.reader, whole, &options.profiles);
+    application.file = first.file_name().unwrap_or_default().display().to_string();
+    (application, variables)
 }
 
 /// Reads a stack file that a program wrote. Nothing is beside it.
@@ -121,71 +107,50 @@ pub(super) fn read_document(text: &str) -> Application {
     let (variables, mut findings) = (Variables::new([]), Findings::default());
     let source = Source::of(String::new(), Path::new(""));
     let whole = yaml::load(text, &source, &variables, &mut findings);
-    let mut reader = Reader::new(&mut findings, &variables, Path::new(""));
-    let application = whole.map(|whole| assemble(&mut reader, &whole, &[]));
-    judged(String::new(), application, findings)
+    judged(Reader::new(findings, &variables, Path::new("")), whole, &[])
 }
 
-/// What was read with what is to say about it.
-fn judged(file: String, application: Option<Application>, findings: Findings) -> Application {
-    let findings = findings.sorted();
-    let of = |weight| {
-        let some = findings.iter().filter(|it| it.kind.weight() == weight);
-        some.cloned().collect::<Vec<_>>()
-    };
-    let errors = of(Weight::Error);
-    // Nobody knows what the author of a wrong file meant.
-    let good = application.filter(|_| errors.is_empty());
-    let [refused, warned] = match errors.is_empty() {
-        true => [of(Weight::Refused), of(Weight::Warned)],
-        false => [Vec::new(), Vec::new()],
-    };
-    Application {
-        format: 1,
-        file,
-        errors,
-        refused,
-        warned,
-        ..good.unwrap_or_default()
+/// The application of a stack file with its findings. A wrong file has nothing but its errors: nobody knows what its author meant.
+fn judged(mut reader: Reader<'_>, whole: Option<Node>, profiles: &[String]) -> Application {
+    let application = whole.map(|whole| assemble(&mut reader, &whole, profiles));
+    let errors = reader.findings.of(Weight::Error);
+    let mut application = application.filter(|_| errors.is_empty()).unwrap_or_default();
+    if errors.is_empty() {
+        application.refused = reader.findings.of(Weight::Refused);
+        application.warned = reader.findings.of(Weight::Warned);
     }
+    (application.format, application.errors) = (1, errors);
+    application
+}
+
+/// A path as findings name it: from this folder, if it is in there.
+fn relative(path: &Path, folder: &Path) -> String {
+    path.strip_prefix(folder).unwrap_or(path).display().to_string()
 }
 
 /// The variables with those of files besides, which they win over; without any it is `.env` of this folder.
-fn extended_by(
-    mut variables: Variables,
-    files: &[PathBuf],
-    folder: &Path,
-    findings: &mut Findings,
-) -> Variables {
+fn extended_by(known: &Variables, files: &[PathBuf], folder: &Path, findings: &mut Findings) -> Variables {
+    let mut variables = known.clone();
     let beside = [folder.join(".env")];
     let paths = if files.is_empty() { &beside } else { files };
     // Of several files the last one counts, so that is asked first.
     for path in paths.iter().rev() {
-        let name = path.strip_prefix(folder).unwrap_or(path).display().to_string();
-        let place = Place::of(&Source::of(name, folder));
-        let text = match super::read_text(path) {
-            Ok(text) => text,
-            Err(_) if files.is_empty() && !path.exists() => continue,
-            Err(why) => {
-                findings.add(Kind::Unreadable, &place, why, "correct the path");
-                continue;
+        let place = Place::of(&Source::of(relative(path, folder), folder));
+        match super::read_text(path) {
+            Ok(text) => {
+                let entries = variables::read_file(&text, &variables, &place, findings);
+                entries.into_iter().rev().for_each(|it| variables.or(it));
             }
-        };
-        let entries = variables::read_file(&text, &variables, &place, findings).into_iter();
-        let last: BTreeMap<_, _> = entries
-            .filter_map(|(_, name, value)| Some((name, value?)))
-            .collect();
-        last.into_iter()
-            .for_each(|(name, value)| variables.or(name, value));
+            Err(_) if files.is_empty() && !path.exists() => {}
+            Err(why) => findings.add(Kind::Unreadable, &place, why, "correct the path"),
+        }
     }
     variables
 }
 
 /// Finds and loads files.
 struct Files<'a> {
-    folder: &'a Path,
-    variables: &'a Variables,
-    findings: &'a mut Findings,
+    reader: Reader<'a>,
     /// Those that services extend, each read once.
     loaded: BTreeMap<PathBuf, Option<Node>>,
     /// The stack file with those that go over it.
@@ -193,40 +158,16 @@ struct Files<'a> {
 }
 
 impl Files<'_> {
-    fn shown(&self, path: &Path) -> String {
-        path.strip_prefix(self.folder)
-            .unwrap_or(path)
-            .display()
-            .to_string()
-    }
-
-    /// Reads a file; `place` named it.
-    fn load(
-        &mut self,
-        path: &Path,
-        source: &Rc<Source>,
-        place: Option<&Place>,
-        variables: &Variables,
-    ) -> Option<Node> {
-        let text = match super::read_text(path) {
-            Ok(text) => text,
-            Err(why) => {
-                let whole = Place::of(source);
-                let what = format!("{}: {why}", path.display());
-                self.findings.add(
-                    Kind::Unreadable,
-                    place.unwrap_or(&whole),
-                    what,
-                    "correct the path",
-                );
-                return None;
-            }
-        };
-        let node = yaml::load(&text, source, variables, self.findings)?;
+    /// Reads the file whose place as a whole is `file`, and which is named at `place`.
+    fn load(&mut self, path: &Path, file: &Place, place: &Place, variables: &Variables) -> Option<Node> {
+        let findings = &mut self.reader.findings;
+        let text = super::read_text(path).map_err(|why| format!("{}: {why}", path.display()));
+        let text = text.map_err(|what| findings.add(Kind::Unreadable, place, what, "correct the path"));
+        let node = yaml::load(&text.ok()?, &file.source, variables, findings)?;
         if !matches!(node.value, Value::Map(_)) {
             let what = "there is no map of services in it";
             let help = "a stack file begins with 'services:'";
-            self.findings.add(Kind::WrongType, &node.place, what, help);
+            findings.add(Kind::WrongType, &node.place, what, help);
             return None;
         }
         Some(node)
@@ -237,31 +178,27 @@ impl Files<'_> {
         if let Some(known) = self.loaded.get(&path) {
             return known.clone();
         }
-        let source = Source::of(self.shown(&path), folder);
-        let node = self.load(&path, &source, Some(place), variables);
+        let file = Place::of(&Source::of(relative(&path, self.reader.folder), folder));
+        let node = self.load(&path, &file, place, variables);
         self.loaded.insert(path, node.clone());
         node
     }
 
     /// The file over those that it includes.
-    fn include(&mut self, node: Node, chain: usize) -> Node {
-        let Some(included) = node.get("include").cloned() else {
-            return node;
+    fn include(&mut self, mut whole: Node, chain: usize) -> Node {
+        let Some(included) = whole.get("include").cloned() else {
+            return whole;
         };
-        let mut whole = node;
-        let mut reader = Reader::new(self.findings, self.variables, self.folder);
-        for item in reader.items(&included, "write include: [other.yml]") {
+        for item in self.reader.items(&included, "write include: [other.yml]") {
             if chain == 0 {
                 let what = "files include each other without end";
-                self.findings
-                    .add(Kind::BadValue, &item.place, what, "remove one of them");
+                self.reader.bad(&item.place, what, "remove one of them");
                 return whole;
             }
             let mut include = Include::default();
-            let mut reader = Reader::new(self.findings, self.variables, self.folder);
             match item.value {
-                Value::Map(_) => reader.fields(item, INCLUDE, &mut include),
-                _ => include.paths = reader.texts(item),
+                Value::Map(_) => include = self.reader.item(item, INCLUDE, include),
+                _ => include.paths = self.reader.texts(item),
             }
             let from = &item.place.source.folder;
             for (place, path) in include.paths {
@@ -271,7 +208,8 @@ impl Files<'_> {
                     None => path.parent().unwrap_or(from).to_owned(),
                 };
                 let files: Vec<PathBuf> = include.env_files.iter().map(|it| from.join(it)).collect();
-                let variables = extended_by(self.variables.clone(), &files, &folder, self.findings);
+                let variables =
+                    extended_by(self.reader.variables, &files, &folder, &mut self.reader.findings);
                 if let Some(base) = self.other(path, &folder, &place, &variables) {
                     whole = merge(&self.include(base, chain - 1), &whole);
                 }
@@ -282,44 +220,40 @@ impl Files<'_> {
 
     /// The stack file, with each service over the one that it extends.
     fn extended_whole(&mut self) -> Option<Node> {
-        let mut whole = self.whole.clone()?;
+        let whole = self.whole.clone()?;
         let mut entries = whole.entries().to_vec();
         for (_, services) in entries.iter_mut().filter(|(name, _)| **name == *"services") {
             let all = services.entries().iter();
             let all = all.map(|(name, node)| (name.clone(), self.extended(node, CHAIN)));
-            services.value = Value::Map(Rc::new(all.collect()));
+            *services = services.with_entries(all.collect());
         }
-        whole.value = Value::Map(Rc::new(entries));
-        Some(settled(&whole))
+        Some(settled(&whole.with_entries(entries)))
     }
 
     /// The service over the one that it extends.
     fn extended(&mut self, node: &Node, chain: usize) -> Node {
-        let base = node
-            .get("extends")
-            .and_then(|extends| self.base(node, extends, chain));
+        let base = self.base(node, chain);
         base.map_or_else(|| node.clone(), |base| merge(&base, node))
     }
 
-    fn base(&mut self, node: &Node, extends: &Node, chain: usize) -> Option<Node> {
-        let place = &extends.place;
+    fn base(&mut self, node: &Node, chain: usize) -> Option<Node> {
+        let extends = node.get("extends")?;
+        let (place, it) = (&extends.place, &mut self.reader);
         if chain == 0 {
             let what = "services extend each other without end";
-            self.findings
-                .add(Kind::DependencyCycle, place, what, "remove one of them");
+            it.add(Kind::DependencyCycle, place, what, "remove one of them");
             return None;
         }
         let Some(name) = extends.get("service").unwrap_or(extends).text() else {
             let what = "the name of a service is due here";
-            self.findings
-                .add(Kind::WrongType, place, what, "write service: NAME");
+            it.add(Kind::WrongType, place, what, "write service: NAME");
             return None;
         };
         let file = match extends.get("file").and_then(Node::text) {
             Some(path) => {
                 let path = place.source.folder.join(path);
-                let folder = path.parent().unwrap_or(self.folder).to_owned();
-                self.other(path, &folder, place, self.variables)?
+                let folder = path.parent().unwrap_or(it.folder).to_owned();
+                self.other(path, &folder, place, self.reader.variables)?
             }
             None => {
                 // In the same file: one that was extended itself, or the stack file.
@@ -330,7 +264,7 @@ impl Files<'_> {
         };
         let Some(base) = file.get("services").and_then(|it| it.get(name)) else {
             let what = format!("there is no service '{name}' to extend");
-            self.findings
+            self.reader
                 .add(Kind::UndefinedService, place, what, "correct the name");
             return None;
         };
@@ -339,25 +273,21 @@ impl Files<'_> {
 }
 
 fn assemble(it: &mut Reader<'_>, whole: &Node, profiles: &[String]) -> Application {
-    let mut application = Application::default();
-    it.item(whole, FILE, &mut application);
+    let mut application = it.item(whole, FILE, Application::default());
     let services = whole.get("services").map_or(&[][..], Node::entries);
     if services.is_empty() {
-        it.bad(
-            &whole.place,
-            "it has no services",
-            "write services: with a service below",
-        );
+        let help = "write services: with a service below";
+        it.bad(&whole.place, "it has no services", help);
     }
-    let mut drafts = Vec::new();
+    let mut waits = Waits::new();
     for (name, node) in services {
         if is_chosen(it, name, node, profiles) {
             let mut draft = Draft::new();
             it.fields(node, SERVICE, &mut draft);
+            waits.insert(name, draft.depends_on.clone());
             let service = draft.finish(it, name);
             check_image(it, &service, node);
             application.services.push(service);
-            drafts.push((&**name, draft));
         }
     }
     application.networks = resource::read(it, whole.get("networks"), resource::NETWORK);
@@ -368,45 +298,34 @@ fn assemble(it: &mut Reader<'_>, whole: &Node, profiles: &[String]) -> Applicati
     if members.any(|it| it.name == "default") {
         application.networks.entry("default".to_owned()).or_default();
     }
-    let used = check_references(it, &application, &drafts);
-    resource::refuse(it, whole, (&application.networks, &application.volumes), &used);
-    check_cycles(it, &drafts);
+    check_references(it, &application, &waits);
+    resource::refuse(it, whole, &application);
+    check_cycles(it, &application, &waits);
     application
 }
 
-/// Finds what services refer to and the file does not have. Answers what they refer to.
-fn check_references(
-    it: &mut Reader<'_>,
-    application: &Application,
-    drafts: &[(&str, Draft)],
-) -> BTreeSet<(Kind, String)> {
-    let mut used = BTreeSet::new();
-    for (kind, name, place) in drafts.iter().flat_map(|(_, draft)| &draft.refers) {
+/// For each service, the services that it depends on, and where the file says so.
+type Waits<'a> = BTreeMap<&'a str, Vec<(String, Place)>>;
+
+/// Finds what services refer to and the file does not have.
+fn check_references(it: &mut Reader<'_>, application: &Application, waits: &Waits<'_>) {
+    for (kind, name, place) in &it.references {
         let is_there = match kind {
             Kind::UndefinedNetwork => application.networks.contains_key(name),
             Kind::UndefinedVolume => application.volumes.contains_key(name),
             Kind::UndefinedConfig => application.configs.contains_key(name),
             Kind::UndefinedSecret => application.secrets.contains_key(name),
-            _ => drafts.iter().any(|(known, _)| known == name),
+            _ => waits.contains_key(&**name),
         };
         if !is_there {
-            let noun = kind.name().trim_start_matches("undefined-");
-            let help = match *kind {
-                Kind::UndefinedService => {
-                    "correct the name; one of a profile is there only with --profile".to_owned()
-                }
-                _ => format!("correct the name, or add it at the end of the file: {noun}s: {{ {name}: }}"),
+            let help = match kind.noun() {
+                "service" => "correct the name; one of a profile is there only with --profile".to_owned(),
+                noun => format!("correct the name, or add it at the end of the file: {noun}s: {{ {name}: }}"),
             };
-            it.findings.add(
-                *kind,
-                place,
-                format!("there is no {noun} '{name}' in this file"),
-                help,
-            );
+            let what = format!("there is no {} '{name}' in this file", kind.noun());
+            it.findings.add(*kind, place, what, help);
         }
-        used.insert((*kind, name.clone()));
     }
-    used
 }
 
 /// Whether the service is of no profile, or of one that was asked for.
@@ -420,7 +339,7 @@ fn is_chosen(it: &mut Reader<'_>, name: &str, node: &Node, asked: &[String]) -> 
     }
     let what = format!("{name} is left out");
     let help = format!("it is there with --profile {}", own.join(" or --profile "));
-    it.findings.add(Kind::Profile, &profiles.place, what, help);
+    it.add(Kind::Profile, &profiles.place, what, help);
     false
 }
 
@@ -437,60 +356,47 @@ fn check_image(it: &mut Reader<'_>, service: &Service, node: &Node) {
         };
         // Unless it was said what is wrong with it.
         if !it.findings.has(written) {
-            it.findings
-                .add(Kind::NoImage, &node.place, format!("{name} has no image"), help);
+            it.add(Kind::NoImage, &node.place, format!("{name} has no image"), help);
         }
         return;
     }
     if let Some(build) = build {
         let help = "the image is taken as it is; build and push it before";
-        it.findings.add(
-            Kind::Ignored,
-            &build.place,
-            "build has no effect beside an image",
-            help,
-        );
+        let what = "build has no effect beside an image";
+        it.add(Kind::Ignored, &build.place, what, help);
     }
     let last = image.rsplit('/').next().unwrap_or_default();
     if !image.contains('@') && (!last.contains(':') || last.ends_with(":latest")) {
         let what = format!("{image} is another image tomorrow");
-        it.findings
-            .add(Kind::Latest, written, what, "name a version, like :1.2");
+        it.add(Kind::Latest, written, what, "name a version, like :1.2");
     }
 }
 
 /// Finds services that wait for each other.
-fn check_cycles(it: &mut Reader<'_>, drafts: &[(&str, Draft)]) {
-    let waits: BTreeMap<&str, &Draft> = drafts.iter().map(|(name, draft)| (*name, draft)).collect();
+fn check_cycles(it: &mut Reader<'_>, application: &Application, waits: &Waits<'_>) {
+    let names = || application.services.iter().map(|it| &*it.name);
     let mut told = BTreeSet::new();
-    for (name, draft) in drafts {
-        let before = needed_by(name, &waits);
+    for name in names() {
+        let before = needed_by(name, waits);
         if !before.contains(name) || told.contains(name) {
             continue;
         }
-        let circle = drafts.iter().map(|(other, _)| *other);
-        let circle: Vec<&str> = circle
-            .filter(|it| before.contains(it) && needed_by(it, &waits).contains(name))
-            .collect();
-        let mut on = draft.depends_on.iter();
-        if let Some((_, place)) = on.find(|(on, _)| circle.contains(&&**on)) {
+        let is_in_circle = |it: &&str| before.contains(it) && needed_by(it, waits).contains(name);
+        let circle: Vec<&str> = names().filter(is_in_circle).collect();
+        if let Some((_, place)) = waits[name].iter().find(|(on, _)| circle.contains(&&**on)) {
             let what = format!("{} wait for each other", circle.join(", "));
-            it.findings.add(
-                Kind::DependencyCycle,
-                place,
-                what,
-                "remove one of these dependencies",
-            );
+            let help = "remove one of these dependencies";
+            it.add(Kind::DependencyCycle, place, what, help);
         }
         told.extend(circle);
     }
 }
 
 /// Everything that has to be there before a service.
-fn needed_by<'a>(name: &'a str, waits: &BTreeMap<&str, &'a Draft>) -> BTreeSet<&'a str> {
+fn needed_by<'a>(name: &'a str, waits: &'a Waits<'_>) -> BTreeSet<&'a str> {
     let (mut found, mut next) = (BTreeSet::new(), vec![name]);
     while let Some(name) = next.pop() {
-        let on = waits.get(name).into_iter().flat_map(|draft| &draft.depends_on);
+        let on = waits.get(name).into_iter().flatten();
         next.extend(on.map(|(on, _)| &**on).filter(|on| found.insert(*on)));
     }
     found

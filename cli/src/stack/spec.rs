@@ -4,7 +4,7 @@
 use bulkhead_proto::selector;
 use bulkhead_proto::wire::{DependencyState, RestartCondition, ServiceSpec, TmpfsMount};
 
-use super::model::{Application, Resources, Service};
+use super::model::{Application, Resource, Resources, Service};
 use crate::mount::SLOT;
 
 /// The services of a stack, and what to know about them.
@@ -72,7 +72,7 @@ fn spec(stack: &str, application: &Application, service: &Service, notes: &mut V
     for secret in &mut spec.secrets {
         secret.source = named(stack, &secret.source, &application.secrets);
     }
-    let said = |name: &str, field: &str| service.said.get(name).and_then(|it| it.get(field)).is_some();
+    let said = |name: &str, field: &str| service.shown.get(name).and_then(|it| it.get(field)).is_some();
     if !said("restart", "condition") && (is_job(service) || is_awaited(application, service)) {
         spec.restart.get_or_insert_default().condition = RestartCondition::OnFailure.into();
     }
@@ -81,7 +81,7 @@ fn spec(stack: &str, application: &Application, service: &Service, notes: &mut V
 
 /// Whether its tasks are to end.
 fn is_job(service: &Service) -> bool {
-    let mode = service.said.get("mode").and_then(|it| it.as_str());
+    let mode = service.shown.get("mode").and_then(|it| it.as_str());
     service.spec.schedule.is_some() || mode.is_some_and(|it| it.ends_with("-job"))
 }
 
@@ -94,10 +94,8 @@ fn is_awaited(application: &Application, service: &Service) -> bool {
 /// A network that nobody else is in needs none. Docker has one that is called host on each host.
 fn networks(stack: &str, application: &Application, service: &Service, spec: &mut ServiceSpec) {
     let known = |name: &str| application.networks.get(name);
-    spec.host_network |= spec
-        .networks
-        .iter()
-        .any(|it| known(&it.name).is_some_and(|it| it.is_of_host()));
+    let mut joined = spec.networks.iter().filter_map(|it| known(&it.name));
+    spec.host_network |= joined.any(Resource::is_of_host);
     if spec.host_network {
         return spec.networks.clear();
     }
@@ -115,10 +113,9 @@ fn networks(stack: &str, application: &Application, service: &Service, spec: &mu
 fn volumes(stack: &str, application: &Application, spec: &mut ServiceSpec, notes: &mut Vec<String>) {
     let is_shared = spec.global || spec.replicas > 1;
     for mut volume in std::mem::take(&mut spec.volumes) {
-        let options = application.volumes.get(&volume.source).map(|it| &it.driver_opts);
-        let option = |name: &str| options.and_then(|it| it.get(name)).map_or("", String::as_str);
-        if option("type") == "tmpfs" {
-            let mut said = option("o").split(',');
+        let known = application.volumes.get(&volume.source);
+        if let Some(memory) = known.filter(|it| it.option("type") == "tmpfs") {
+            let mut said = memory.option("o").split(',');
             let size = said.find_map(|it| crate::quantity::size(it.strip_prefix("size=")?).ok());
             spec.tmpfs.push(TmpfsMount {
                 path: volume.path,

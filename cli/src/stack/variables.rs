@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use bulkhead_proto::text::is_made_of;
+
 use super::finding::{Findings, Kind};
 use super::yaml::Place;
 
@@ -26,24 +28,19 @@ enum Gap {
 impl Gap {
     fn say(self, place: &Place, findings: &mut Findings, literally: &str) {
         match self {
-            Gap::Unset(name) => findings.add(
-                Kind::UnsetVariable,
-                place,
-                format!("the variable {name} has no value, so it is empty"),
-                format!("set it in .env, or write ${{{name}:-default}}; for a '$' itself {literally}"),
-            ),
-            Gap::Required(name, why) => findings.add(
-                Kind::RequiredVariable,
-                place,
-                match why.as_str() {
-                    "" => format!("the variable {name} has to be set"),
-                    why => format!("the variable {name} has to be set: {why}"),
-                },
-                format!("write {name}=VALUE into .env, or set it in the shell"),
-            ),
-            Gap::Malformed => {
-                findings.add(Kind::BadVariable, place, "a '$' begins no variable", literally);
+            Gap::Unset(name) => {
+                let what = format!("the variable {name} has no value, so it is empty");
+                let help =
+                    format!("set it in .env, or write ${{{name}:-default}}; for a '$' itself {literally}");
+                findings.add(Kind::UnsetVariable, place, what, help);
             }
+            Gap::Required(name, why) => {
+                let colon = if why.is_empty() { "" } else { ": " };
+                let what = format!("the variable {name} has to be set{colon}{why}");
+                let help = format!("write {name}=VALUE into .env, or set it in the shell");
+                findings.add(Kind::RequiredVariable, place, what, help);
+            }
+            Gap::Malformed => findings.add(Kind::BadVariable, place, "a '$' begins no variable", literally),
         }
     }
 }
@@ -59,9 +56,11 @@ impl Variables {
         self.0.get(name).map(String::as_str)
     }
 
-    /// A variable that has no value yet gets this one.
-    pub(super) fn or(&mut self, name: String, value: String) {
-        self.0.entry(name).or_insert(value);
+    /// Takes the value of an entry, unless its variable has one already.
+    pub(super) fn or(&mut self, (_, name, value): Entry) {
+        if let Some(value) = value {
+            self.0.entry(name).or_insert(value);
+        }
     }
 
     /// The text with its variables filled in; what is missing is a finding.
@@ -83,40 +82,21 @@ impl Variables {
             if let Some(after) = rest.strip_prefix('$') {
                 filled.push('$');
                 rest = after;
-                continue;
-            }
-            let inside = rest.strip_prefix('{').map(|it| (it, closing(it)));
-            match inside {
-                Some((content, Some(end))) => {
-                    filled.push_str(&self.expression(&content[..end], depth, gaps));
-                    rest = &content[end + 1..];
-                }
-                Some((_, None)) => {
+            } else if let Some(inside) = rest.strip_prefix('{') {
+                let Some(end) = closing(inside) else {
                     gaps.push(Gap::Malformed);
                     break; // looking for the end of each further one would take for ever
-                }
-                None => {
-                    let name = name(rest);
-                    match name {
-                        "" => gaps.push(Gap::Malformed),
-                        name => filled.push_str(&self.plain(name, gaps)),
-                    }
-                    rest = &rest[name.len()..];
-                }
+                };
+                filled.push_str(&self.expression(&inside[..end], depth, gaps));
+                rest = &inside[end + 1..];
+            } else {
+                // `$NAME` is `${NAME}`, however deep it stands.
+                let name = name(rest);
+                filled.push_str(&self.expression(name, DEPTH, gaps));
+                rest = &rest[name.len()..];
             }
         }
-        filled.push_str(rest);
-        filled
-    }
-
-    fn plain(&self, name: &str, gaps: &mut Vec<Gap>) -> String {
-        match self.get(name) {
-            Some(value) => value.to_owned(),
-            None => {
-                gaps.push(Gap::Unset(name.to_owned()));
-                String::new()
-            }
-        }
+        filled + rest
     }
 
     /// What stands between `${` and `}`: a name, and what holds where it has no value (`-`, `?`) or has one (`+`). With a colon an empty one
@@ -129,25 +109,17 @@ impl Variables {
         let mut operators = rest.chars();
         let operator = operators.next();
         let word = operators.as_str();
-        if name.is_empty() || depth == 0 || (operator.is_none() && !empty_counts) {
-            gaps.push(Gap::Malformed);
-            return String::new();
-        }
-        match (operator, value) {
-            (None, _) => self.plain(name, gaps),
-            (Some('-' | '?'), Some(value)) => value.to_owned(),
-            (Some('-'), None) | (Some('+'), Some(_)) => self.filled(word, depth - 1, gaps),
-            (Some('+'), None) => String::new(),
-            (Some('?'), None) => {
-                let why = self.filled(word, depth - 1, gaps);
-                gaps.push(Gap::Required(name.to_owned(), why));
-                String::new()
-            }
-            _ => {
-                gaps.push(Gap::Malformed);
-                String::new()
-            }
-        }
+        let gap = match (operator, value) {
+            _ if name.is_empty() || depth == 0 || (operator.is_none() && !empty_counts) => Gap::Malformed,
+            (None | Some('-' | '?'), Some(value)) => return value.to_owned(),
+            (Some('-'), None) | (Some('+'), Some(_)) => return self.filled(word, depth - 1, gaps),
+            (Some('+'), None) => return String::new(),
+            (None, None) => Gap::Unset(name.to_owned()),
+            (Some('?'), None) => Gap::Required(name.to_owned(), self.filled(word, depth - 1, gaps)),
+            _ => Gap::Malformed,
+        };
+        gaps.push(gap);
+        String::new()
     }
 }
 
@@ -180,14 +152,9 @@ pub(super) type Entry = (usize, String, Option<String>);
 
 /// Reads a file of variables as Docker's documentation has it: values as they stand, in `'…'` literally, in `"…"` with `\n` and its like.
 /// Outside of `'…'` variables are filled in, with those of the lines before, too. What is wrong is a finding.
-pub(super) fn read_file(
-    text: &str,
-    outside: &Variables,
-    file: &Place,
-    findings: &mut Findings,
-) -> Vec<Entry> {
+pub(super) fn read_file(text: &str, known: &Variables, file: &Place, findings: &mut Findings) -> Vec<Entry> {
     let mut gaps = Vec::new();
-    let entries = entries(text, outside, &mut gaps);
+    let entries = entries(text, known, &mut gaps);
     for (line, gap) in gaps {
         gap.say(&file.on_line(line), findings, "put the value into '…'");
     }
@@ -216,36 +183,30 @@ fn entries(
 ) -> Result<Vec<Entry>, (usize, String)> {
     let mut known = outside.clone();
     let mut entries = Vec::new();
-    let text = text
-        .strip_prefix('\u{feff}')
-        .unwrap_or(text)
-        .replace("\r\n", "\n");
-    let (mut rest, mut line) = (text.as_str(), 1);
+    let text = text.replace("\r\n", "\n");
+    let (mut rest, mut line) = (text.strip_prefix('\u{feff}').unwrap_or(&text), 1);
     while !rest.is_empty() {
-        let here = line;
-        let (first, _) = rest.split_once('\n').unwrap_or((rest, ""));
+        let first = rest.split('\n').next().unwrap_or_default();
         let content = first.trim_start();
         let content = content.strip_prefix("export ").map_or(content, str::trim_start);
         let end = content.find(['=', ':', '#']).unwrap_or(content.len());
         let (name, after) = (content[..end].trim_end(), &content[end..]);
-        let is_name = !name.is_empty()
-            && name
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c));
         let mut used = first.len();
         match after.chars().next() {
             _ if content.trim().is_empty() || content.starts_with('#') => {}
-            _ if !is_name => return Err((here, "it is not NAME=value".to_owned())),
-            None | Some('#') => entries.push((here, name.to_owned(), None)),
+            _ if name.is_empty() || !is_made_of(name, "_.-") => {
+                return Err((line, "it is not NAME=value".to_owned()));
+            }
+            None | Some('#') => entries.push((line, name.to_owned(), None)),
             Some(_) => {
                 let start = first.len() - after.len() + 1;
                 let mut missing = Vec::new();
                 let read = value(&rest[start..], &known, &mut missing);
-                let (value, length) = read.map_err(|what| (here, what))?;
-                gaps.extend(missing.into_iter().map(|gap| (here, gap)));
+                let (value, length) = read.map_err(|what| (line, what))?;
+                gaps.extend(missing.into_iter().map(|gap| (line, gap)));
                 used = start + length;
                 known.0.insert(name.to_owned(), value.clone());
-                entries.push((here, name.to_owned(), Some(value)));
+                entries.push((line, name.to_owned(), Some(value)));
             }
         }
         line += 1 + rest[..used].matches('\n').count();
@@ -264,21 +225,19 @@ fn value(text: &str, known: &Variables, gaps: &mut Vec<Gap>) -> Result<(String, 
         let value = line[..comment.unwrap_or(line.len())].trim_end();
         return Ok((known.filled(value, DEPTH, gaps), blanks + line.len()));
     };
-    let (mut value, mut escaped) = (String::new(), false);
-    for (at, c) in body.char_indices().skip(1) {
+    let mut value = String::new();
+    let mut chars = body.char_indices().skip(1);
+    while let Some((at, c)) = chars.next() {
         match c {
-            _ if escaped => {
-                escaped = false;
-                match (quote, c) {
-                    ('"', 'n') => value.push('\n'),
-                    ('"', 'r') => value.push('\r'),
-                    ('"', 't') => value.push('\t'),
-                    ('"', '$') => value.push_str("$$"),
-                    ('"', '\\' | '"') | ('\'', '\'') => value.push(c),
-                    _ => value.extend(['\\', c]),
-                }
-            }
-            '\\' => escaped = true,
+            '\\' => match (quote, chars.next().map(|(_, escaped)| escaped)) {
+                (_, None) => break,
+                ('"', Some('n')) => value.push('\n'),
+                ('"', Some('r')) => value.push('\r'),
+                ('"', Some('t')) => value.push('\t'),
+                ('"', Some('$')) => value.push_str("$$"),
+                ('"', Some(c @ ('\\' | '"'))) | ('\'', Some(c @ '\'')) => value.push(c),
+                (_, Some(c)) => value.extend(['\\', c]),
+            },
             c if c == quote => {
                 let line = body[at + 1..].split('\n').next().unwrap_or_default();
                 if !(line.trim().is_empty() || line.trim_start().starts_with('#')) {

@@ -6,25 +6,22 @@ use std::path::{Path, PathBuf};
 use bulkhead_proto::grant::{OfHost, command, covers};
 use bulkhead_proto::wire::{
     Config, CreateConfigRequest, DeployStackRequest, DeployStackResponse, Grant, Image, Listed, Placement,
-    Secret, ServiceSpec, StackChange,
+    Secret, Service, ServiceSpec, StackChange,
 };
 use clap::{Args, Subcommand};
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use super::export;
-use super::finding::Finding;
 use super::model::{Application, Resource};
 use super::spec::{Specs, named, specs};
 use super::variables::Variables;
-use super::{Options, files, read};
+use super::{Options, export, files, read};
 use crate::app::App;
 use crate::connection::{Connection, Control};
 use crate::output::{Filters, Listing, Row, text};
 use crate::refusal::{Code, Exit, Refusal};
-use crate::secret;
 use crate::service::{self, Waiting};
-use crate::{config, environment, field, image};
+use crate::{config, environment, field, image, noun, secret};
 
 /// Where a stack file is looked for unless said, in this order.
 const FILES: &[&str] = &[
@@ -125,7 +122,7 @@ pub(crate) async fn run(verb: StackVerb, app: &mut App<'_>) -> Result<Exit, Refu
             let mut stack = Stack::read(&source)?;
             let said = &stack.application;
             for finding in said.errors.iter().chain(&said.refused).chain(&said.warned) {
-                app.print(&format!("{}\n", stack.shown(finding)))?;
+                app.print(&format!("{}\n", finding.shown(&stack.file)))?;
             }
             stack.check()?;
             stack.name = "stack".to_owned();
@@ -137,16 +134,16 @@ pub(crate) async fn run(verb: StackVerb, app: &mut App<'_>) -> Result<Exit, Refu
         StackVerb::Ls { filters } => ls(app, &filters).await?,
         StackVerb::Services { stack, filters } => {
             let services = members(&service::all(app).await?, &stack)?;
-            service::list(app, &services, &filters)?;
+            noun::list::<Service>(app, &services, &filters)?;
         }
         StackVerb::Ps { stack, filters } => {
-            let services = members(&service::all(app).await?, &stack)?;
-            let names = services.iter().map(service::name_of).collect();
-            service::ps(app, names, &filters).await?;
+            service::ps(app, member_names(app, &[stack]).await?, &filters).await?;
         }
         StackVerb::Export { stack } => export(app, &stack).await?,
         StackVerb::Logs(logs) => return service::logs::of_stack(logs, app).await,
-        StackVerb::Rm { stacks, waiting } => return rm(app, stacks, waiting).await,
+        StackVerb::Rm { stacks, waiting } => {
+            return service::rm(app, member_names(app, &stacks).await?, waiting).await;
+        }
     }
     Ok(Exit::Done)
 }
@@ -221,12 +218,10 @@ impl Stack {
     fn read(source: &Options) -> Result<Self, Refusal> {
         let mut source = source.clone();
         if source.files.is_empty() {
-            let mut usual = FILES.iter().map(PathBuf::from);
+            let usual = FILES.iter().map(PathBuf::from).find(|path| path.exists());
             let help = "name it with -c FILE";
             let none = || Refusal::new(Code::Unreadable, ".", "there is no stack file here", help);
-            source
-                .files
-                .push(usual.find(|path| path.exists()).ok_or_else(none)?);
+            source.files.push(usual.ok_or_else(none)?);
         }
         source.variables = environment::variables();
         let (application, variables) = read(&source);
@@ -248,57 +243,43 @@ impl Stack {
         }
         let application = &stack.application;
         for finding in application.errors.iter().chain(application.never_granted()) {
-            app.tell(&stack.shown(finding));
+            app.tell(&finding.shown(&stack.file));
         }
         for finding in &application.warned {
-            app.say(&stack.shown(finding));
+            app.say(&finding.shown(&stack.file));
         }
         stack.check()?;
-        let refuse = |why: &str, help| Err(Refusal::new(Code::BadField, "STACK", why, help));
-        match secret::name(&stack.name) {
-            _ if stack.name.is_empty() => refuse(
-                "the stack has no name",
-                "say it after the file, like: -c FILE shop",
-            ),
-            Err(why) => refuse(&why, "choose another name"),
-            Ok(_) => {
-                stack.make_specs(app)?;
-                Ok(stack)
-            }
+        let refuse = |why: &str, help| Refusal::new(Code::BadField, "STACK", why, help);
+        if stack.name.is_empty() {
+            let help = "say it after the file, like: -c FILE shop";
+            return Err(refuse("the stack has no name", help));
         }
-    }
-
-    /// A finding with the file that it is in.
-    fn shown(&self, finding: &Finding) -> String {
-        let mut finding = finding.clone();
-        if finding.file.is_empty() {
-            finding.file.clone_from(&self.file);
-        }
-        finding.to_string()
+        secret::name(&stack.name).map_err(|why| refuse(&why, "choose another name"))?;
+        stack.make_specs(app)?;
+        Ok(stack)
     }
 
     /// Refuses a file that is wrong, or asks for what nobody can grant. What it is has been said before.
     fn check(&self) -> Result<(), Refusal> {
-        let refuse = |code, reason: String, help| Err(Refusal::new(code, &self.file, reason, help));
-        match (
-            self.application.errors.len(),
-            self.application.never_granted().count(),
-        ) {
-            (0, 0) => Ok(()),
-            (0, refused) => {
-                let reason = format!(
-                    "it asks {} for what no task may have here",
-                    count(refused, "time")
-                );
-                let help = "take it out, or those services; nothing was changed";
-                refuse(Code::Denied, reason, help)
-            }
-            (mistakes, _) => refuse(
-                Code::Invalid,
-                count(mistakes, "mistake"),
-                "correct the file; nothing was changed",
-            ),
+        let mistakes = self.application.errors.len();
+        let refused = self.application.never_granted().count();
+        if mistakes > 0 {
+            return Err(self.invalid(count(mistakes, "mistake")));
         }
+        if refused > 0 {
+            let reason = format!(
+                "it asks {} for what no task may have here",
+                count(refused, "time")
+            );
+            let help = "take it out, or those services; nothing was changed";
+            return Err(Refusal::new(Code::Denied, &self.file, reason, help));
+        }
+        Ok(())
+    }
+
+    fn invalid(&self, reason: impl Into<String>) -> Refusal {
+        let help = "correct the file; nothing was changed";
+        Refusal::new(Code::Invalid, &self.file, reason, help)
     }
 
     /// Makes the specs of its services. What the cluster cannot do of it, or does otherwise, is said.
@@ -306,11 +287,7 @@ impl Stack {
         self.specs = specs(&self.name, &self.application);
         self.specs.mistakes.iter().for_each(|mistake| app.tell(mistake));
         if !self.specs.mistakes.is_empty() {
-            let (why, help) = (
-                "this version cannot deploy it",
-                "correct the file; nothing was changed",
-            );
-            return Err(Refusal::new(Code::Invalid, &self.file, why, help));
+            return Err(self.invalid("this version cannot deploy it"));
         }
         self.specs.notes.iter().for_each(|note| app.say(note));
         let services = count(self.specs.services.len(), "service");
@@ -338,17 +315,14 @@ impl Stack {
 
     /// Says all that is the hosts' and not granted, with the command that does so, before anything is changed.
     async fn check_grants(&self, app: &mut App<'_>, connection: &mut Connection) -> Result<(), Refusal> {
-        let services = self.specs.services.iter();
-        let asked: Vec<_> = services
-            .flat_map(|spec| OfHost::of(spec).map(move |it| (spec, it)))
-            .collect();
-        if asked.is_empty() {
+        let services = &self.specs.services;
+        if services.iter().flat_map(OfHost::of).next().is_none() {
             return Ok(());
         }
         let grants: Vec<Grant> = connection.all().await?;
         let mut commands = BTreeSet::new();
-        for (spec, asked) in asked {
-            if !grants.iter().any(|grant| covers(grant, spec, asked)) {
+        for spec in services {
+            for asked in OfHost::of(spec).filter(|it| !grants.iter().any(|grant| covers(grant, spec, *it))) {
                 let command = command(spec, asked);
                 app.tell(&format!("{}: {asked} is not granted\n    {command}", spec.name));
                 commands.insert(command);
@@ -461,27 +435,21 @@ fn line(change: &StackChange) -> String {
 
 /// Where its tasks can go, if that is not anywhere.
 fn places(it: &Placement) -> Vec<String> {
-    if it.refusals.is_empty() && it.fitting > 0 {
-        return Vec::new();
+    if it.fitting == 0 {
+        let first = match it.ever {
+            true => "no node can take it now",
+            false => "no node can ever take it as things stand",
+        };
+        let fix = Some(&it.nearest_fix).filter(|fix| !fix.is_empty());
+        let reasons = it.refusals.iter().chain(fix).map(|it| format!("  {it}"));
+        return std::iter::once(first.to_owned()).chain(reasons).collect();
     }
     let names = it.nodes.join(", ");
-    let more = usize::try_from(it.fitting)
-        .unwrap_or(usize::MAX)
-        .saturating_sub(it.nodes.len());
-    let first = match (it.fitting, more, it.ever) {
-        (0, _, false) => "no node can ever take it as things stand".to_owned(),
-        (0, ..) => "no node can take it now".to_owned(),
-        (_, 0, _) => format!("would run on {names}"),
-        _ => format!("would run on {names} or {more} more"),
-    };
-    let reasons = it
-        .refusals
-        .iter()
-        .filter(|_| it.fitting == 0)
-        .map(|it| format!("  {it}"));
-    let fix = Some(&it.nearest_fix).filter(|fix| it.fitting == 0 && !fix.is_empty());
-    let fix = fix.map(|fix| format!("  {fix}"));
-    std::iter::once(first).chain(reasons).chain(fix).collect()
+    match u64::from(it.fitting).saturating_sub(it.nodes.len() as u64) {
+        _ if it.refusals.is_empty() => Vec::new(),
+        0 => vec![format!("would run on {names}")],
+        more => vec![format!("would run on {names} or {more} more")],
+    }
 }
 
 /// What of a service changes, and what it may do that it could not before.
@@ -511,12 +479,10 @@ fn details(change: &StackChange) -> Vec<String> {
         OfHost::Path(_) => format!("may write to {it} from now on"),
         OfHost::Network => "listens and calls as a program of its host from now on".to_owned(),
     }));
-    let was_in = |name: &str| old.networks.iter().any(|it| it.name == name);
-    for network in new.networks.iter().filter(|it| !was_in(&it.name)) {
-        details.push(format!(
-            "may call the services of network {}, and they it",
-            network.name
-        ));
+    for name in new.networks.iter().map(|it| &it.name) {
+        if !old.networks.iter().any(|it| it.name == *name) {
+            details.push(format!("may call the services of network {name}, and they it"));
+        }
     }
     details
 }
@@ -525,38 +491,36 @@ fn details(change: &StackChange) -> Vec<String> {
 fn members(all: &[Listed], stack: &str) -> Result<Vec<Listed>, Refusal> {
     let of_stack = |it: &&Listed| service::spec_of(it).stack == stack;
     let found: Vec<_> = all.iter().filter(of_stack).cloned().collect();
-    match found.is_empty() {
-        true => Err(Refusal::new(
-            Code::NotFound,
+    if found.is_empty() {
+        let (place, help) = (
             format!("stack {stack}"),
-            "there is none of this name",
             "'bulkhead stack ls' shows what there is",
-        )),
-        false => Ok(found),
+        );
+        return Err(Refusal::new(
+            Code::NotFound,
+            place,
+            "there is none of this name",
+            help,
+        ));
     }
+    Ok(found)
 }
 
 async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), Refusal> {
-    let mut stacks: BTreeMap<String, (usize, u32, u32)> = BTreeMap::new();
-    for summary in service::all(app).await? {
-        let stack = service::spec_of(&summary).stack;
-        if !stack.is_empty() {
-            let (services, running, desired) = stacks.entry(stack).or_default();
-            (*services, *running, *desired) = (
-                *services + 1,
-                *running + summary.running,
-                *desired + summary.desired,
-            );
-        }
+    let mut stacks: BTreeMap<String, Vec<Listed>> = BTreeMap::new();
+    for it in service::all(app).await? {
+        stacks.entry(service::spec_of(&it).stack).or_default().push(it);
     }
-    let row = |(stack, (services, running, desired)): (String, (usize, u32, u32))| Row {
-        id: stack.clone(),
-        cells: vec![
-            stack.clone(),
-            services.to_string(),
-            format!("{running}/{desired}"),
-        ],
-        json: json!({ "name": stack, "services": services, "running": running, "desired": desired }),
+    stacks.remove("");
+    let row = |(stack, services): (String, Vec<Listed>)| {
+        let running: u32 = services.iter().map(|it| it.running).sum();
+        let desired: u32 = services.iter().map(|it| it.desired).sum();
+        let tasks = format!("{running}/{desired}");
+        Row {
+            cells: vec![stack.clone(), services.len().to_string(), tasks],
+            json: json!({ "name": stack, "services": services.len(), "running": running, "desired": desired }),
+            id: stack,
+        }
     };
     let listing = Listing {
         headers: &["NAME", "SERVICES", "TASKS"],
@@ -572,10 +536,8 @@ async fn export(app: &mut App<'_>, stack: &str) -> Result<(), Refusal> {
     let mut connection = app.connect()?;
     let secrets: Vec<Secret> = connection.all().await?;
     let configs: Vec<Config> = connection.all().await?;
-    let secrets = secrets.into_iter().map(|it| (it.id, it.name));
-    let names = secrets
-        .chain(configs.into_iter().map(|it| (it.id, it.name)))
-        .collect();
+    let mut names: export::Names = secrets.into_iter().map(|it| (it.id, it.name)).collect();
+    names.extend(configs.into_iter().map(|it| (it.id, it.name)));
     let (document, lost) = export::document(stack, &specs, &names);
     app.print(&export::yaml(&document))?;
     for what in lost {
@@ -584,11 +546,12 @@ async fn export(app: &mut App<'_>, stack: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-async fn rm(app: &mut App<'_>, stacks: Vec<String>, waiting: Waiting) -> Result<Exit, Refusal> {
+/// The names of the services of these stacks.
+async fn member_names(app: &App<'_>, stacks: &[String]) -> Result<Vec<String>, Refusal> {
     let all = service::all(app).await?;
     let mut names = Vec::new();
-    for stack in &stacks {
-        names.extend(members(&all, stack)?.iter().map(service::name_of));
+    for stack in stacks {
+        names.extend(members(&all, stack)?.iter().map(|it| service::spec_of(it).name));
     }
-    service::rm(app, names, waiting).await
+    Ok(names)
 }

@@ -3,7 +3,6 @@
 //! What an anchor names is shared and not copied, so that a small file cannot become a large tree.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -85,32 +84,25 @@ impl Place {
 
     /// The path of the key, like `services.web.ports[0]`.
     pub(super) fn key(&self) -> String {
-        let mut steps = Vec::new();
-        let mut next = self.path.as_ref();
-        while let Some(step) = next {
-            steps.push(&step.name);
-            next = step.before.as_ref();
-        }
-        let mut key = String::new();
-        for step in steps.into_iter().rev() {
-            let dot = if key.is_empty() { "" } else { "." };
-            let written = match step {
-                Name::Key(name) => write!(key, "{dot}{name}"),
-                Name::Item(number) => write!(key, "[{number}]"),
-            };
-            written.expect("a string takes everything");
-        }
-        key
+        self.path.as_deref().map(Step::key).unwrap_or_default()
     }
 
     /// The last key of its path.
     pub(super) fn name(&self) -> &str {
-        match self.path.as_deref() {
-            Some(Step {
-                name: Name::Key(name),
-                ..
-            }) => name,
+        match self.path.as_ref().map(|it| &it.name) {
+            Some(Name::Key(name)) => name,
             _ => "",
+        }
+    }
+}
+
+impl Step {
+    fn key(&self) -> String {
+        let before = self.before.as_deref().map(Self::key).unwrap_or_default();
+        match &self.name {
+            Name::Key(name) if before.is_empty() => name.to_string(),
+            Name::Key(name) => before + "." + name,
+            Name::Item(number) => before + &format!("[{number}]"),
         }
     }
 }
@@ -164,13 +156,29 @@ impl Node {
         }
     }
 
+    /// The items of a list, or the value itself in place of a list.
+    pub(super) fn one_or_more(&self) -> &[Node] {
+        match &self.value {
+            Value::List(list) => list,
+            _ => std::slice::from_ref(self),
+        }
+    }
+
+    /// A map in the place of this value.
+    pub(super) fn with_entries(&self, entries: Map) -> Self {
+        self.with(Value::Map(Rc::new(entries)))
+    }
+
+    /// Another value in the place of this one.
+    pub(super) fn with(&self, value: Value) -> Self {
+        let (place, merge) = (self.place.clone(), self.merge);
+        Self { place, value, merge }
+    }
+
     /// The same as if it stood below these keys.
     pub(super) fn below(&self, path: &[&str]) -> Self {
-        path.iter().rev().fold(self.clone(), |node, key| Self {
-            place: node.place.clone(),
-            merge: Merge::Add,
-            value: Value::Map(Rc::new(vec![((*key).into(), node)])),
-        })
+        let wrap = |node: Self, key: &&str| self.with_entries(vec![((*key).into(), node)]);
+        path.iter().rev().fold(self.clone(), wrap)
     }
 
     /// What a map has under this key.
@@ -206,13 +214,9 @@ pub(super) fn load(
         values: 0,
         documents: 0,
     };
-    match loader.document() {
-        Ok(node) => Some(node),
-        Err((place, what, help)) => {
-            loader.findings.add(Kind::Syntax, &place, what, help);
-            None
-        }
-    }
+    let read = loader.document();
+    let stopped = |(place, what, help): Stop| findings.add(Kind::Syntax, &place, what, help);
+    read.map_err(stopped).ok()
 }
 
 struct Loader<'a> {
@@ -258,16 +262,11 @@ impl<'a> Loader<'a> {
 
     fn malformed(&self, error: &ScanError) -> Stop {
         let place = self.root.on_line(error.marker().line());
-        let line = self
-            .text
-            .lines()
-            .nth(place.line.saturating_sub(1))
-            .unwrap_or_default();
-        let help = match line.trim_start_matches(' ').starts_with('\t') {
-            true => "YAML indents with blanks, and never with tabs",
-            false => {
-                "look at this line and the one before: blanks at its beginning, quotes, and a ':' without a blank"
-            }
+        let line = self.text.lines().nth(place.line.saturating_sub(1));
+        let help = if line.is_some_and(|it| it.trim_start_matches(' ').starts_with('\t')) {
+            "YAML indents with blanks, and never with tabs"
+        } else {
+            "look at this line and the one before: blanks at its beginning, quotes, and a ':' without a blank"
         };
         (place, error.info(), help)
     }

@@ -59,8 +59,8 @@ pub fn parts(path: &str) -> Vec<&str> {
 
 /// Answers what a GET request asks for.
 pub async fn look(cluster: &impl Cluster, path: &str, query: &Query) -> Result<Value, Failure> {
-    let parts = parts(path);
-    match parts[..] {
+    let kind_of = |part| listed(part).ok_or_else(|| nothing_like(path));
+    match parts(path)[..] {
         ["version"] => Ok(view::version()),
         ["info"] => cluster.info().await,
         ["images", "json"] => all(cluster, Kind::Image, query).await,
@@ -68,23 +68,12 @@ pub async fn look(cluster: &impl Cluster, path: &str, query: &Query) -> Result<V
             let volumes = all(cluster, Kind::Volume, query).await?;
             Ok(json!({ "Volumes": volumes, "Warnings": [] }))
         }
-        [kind] => match listed(kind) {
-            Some(kind) => all(cluster, kind, query).await,
-            None => Err(nothing_like(path)),
-        },
-        [kind, selector] => match listed(kind) {
-            Some(of) => {
-                let found = named(cluster.list(of).await?, selector);
-                let noun = kind.trim_end_matches('s');
-                found.ok_or_else(|| {
-                    (
-                        StatusCode::NOT_FOUND,
-                        format!("no such {noun}: {}", plain(selector)),
-                    )
-                })
-            }
-            None => Err(nothing_like(path)),
-        },
+        [kind] => all(cluster, kind_of(kind)?, query).await,
+        [kind, selector] => {
+            let found = named(cluster.list(kind_of(kind)?).await?, selector);
+            let why = format!("no such {}: {}", kind.trim_end_matches('s'), plain(selector));
+            found.ok_or((StatusCode::NOT_FOUND, why))
+        }
         _ => Err(nothing_like(path)),
     }
 }
@@ -121,10 +110,15 @@ where
     let answer = service_fn(|request: Request<Incoming>| {
         let answered = answer(request);
         async {
-            let (status, body) = answered
-                .await
-                .unwrap_or_else(|(status, why)| (status, text(&json!({ "message": why }))));
-            Ok::<_, Infallible>(with_status(status, body))
+            let explained = |(status, why): Failure| (status, text(&json!({ "message": why })));
+            let (status, body) = answered.await.unwrap_or_else(explained);
+            Response::builder()
+                .status(status)
+                .header("Api-Version", VERSION)
+                .header("Ostype", "linux")
+                .header("Server", concat!("Bulkhead/", env!("CARGO_PKG_VERSION")))
+                .header("Content-Type", "application/json")
+                .body(body)
         }
     });
     let served = hyper::server::conn::http1::Builder::new()
@@ -133,14 +127,4 @@ where
     if let Err(error) = served.await {
         tracing::debug!(%error, "a client went away");
     }
-}
-
-fn with_status(status: StatusCode, body: Body) -> Response<Body> {
-    let answer = Response::builder()
-        .status(status)
-        .header("Api-Version", VERSION)
-        .header("Ostype", "linux")
-        .header("Server", concat!("Bulkhead/", env!("CARGO_PKG_VERSION")))
-        .header("Content-Type", "application/json");
-    answer.body(body).expect("the headers are good")
 }

@@ -19,21 +19,14 @@ impl Query {
         let pairs = text.split('&').filter_map(|pair| pair.split_once('='));
         let options: BTreeMap<String, String> =
             pairs.map(|(key, value)| (plain(key), plain(value))).collect();
-        let asked = options
-            .get("filters")
-            .and_then(|it| serde_json::from_str(it).ok());
-        let values = |value: &Value| match value {
+        let asked = options.get("filters").map_or("", String::as_str);
+        let asked: BTreeMap<String, Value> = serde_json::from_str(asked).unwrap_or_default();
+        let values = |value: Value| match value {
             Value::Object(all) => all.keys().cloned().collect(), // {"name": {"web": true}}
-            Value::Array(all) => all
-                .iter()
-                .filter_map(|it| Some(it.as_str()?.to_owned()))
-                .collect(),
+            Value::Array(all) => all.iter().filter_map(Value::as_str).map(String::from).collect(),
             _ => Vec::new(),
         };
-        let filters = match asked {
-            Some(Value::Object(all)) => all.iter().map(|(key, it)| (key.clone(), values(it))).collect(),
-            _ => BTreeMap::new(),
-        };
+        let filters = asked.into_iter().map(|(key, it)| (key, values(it))).collect();
         Self { options, filters }
     }
 
@@ -45,6 +38,12 @@ impl Query {
     /// Whether an option is there and not off.
     pub fn is_on(&self, name: &str) -> bool {
         matches!(self.option(name), "1" | "true" | "True")
+    }
+
+    /// An option that has seconds since 1970, with a fraction, in milliseconds.
+    #[allow(clippy::cast_possible_truncation, reason = "a time")]
+    pub fn time_ms(&self, name: &str) -> Option<i64> {
+        Some((self.option(name).parse::<f64>().ok()? * 1_000.0) as i64)
     }
 
     /// Whether there is such a filter.
@@ -67,39 +66,32 @@ impl Query {
 }
 
 fn has(object: &Value, key: &str, value: &str) -> bool {
-    let text = |pointer: &str| {
-        object
-            .pointer(pointer)
-            .and_then(Value::as_str)
-            .unwrap_or_default()
-    };
+    let starts = |key: &str| object[key].as_str().unwrap_or_default().starts_with(value);
+    let is = |found: &Value| found.as_str().unwrap_or_default() == value;
     match key {
         "id" => id(object).starts_with(value),
         "name" => name(object).starts_with(value),
         "label" => {
-            let (key, wanted) = value
-                .split_once('=')
-                .map_or((value, None), |(key, it)| (key, Some(it)));
-            let found = ["/Spec/Labels", "/Labels"]
-                .iter()
-                .find_map(|at| object.pointer(at)?.get(key)?.as_str());
-            found.is_some_and(|found| wanted.is_none_or(|it| it == found))
+            let mut parts = value.splitn(2, '=');
+            let key = parts.next().unwrap_or_default();
+            let found = object["Spec"]["Labels"][key]
+                .as_str()
+                .or(object["Labels"][key].as_str());
+            found.is_some_and(|found| parts.all(|wanted| wanted == found))
         }
-        "service" => text("/ServiceID").starts_with(value) || text("/ServiceName") == value,
-        "node" => text("/NodeID").starts_with(value),
-        "desired-state" => text("/DesiredState") == value,
-        "mode" => object
-            .pointer("/Spec/Mode")
-            .is_some_and(|it| it.get(capital(value)).is_some()),
-        "role" => text("/Spec/Role") == value,
+        "service" => starts("ServiceID") || is(&object["ServiceName"]),
+        "node" => starts("NodeID"),
+        "desired-state" => is(&object["DesiredState"]),
+        "mode" => object["Spec"]["Mode"].get(capital(value)).is_some(),
+        "role" => is(&object["Spec"]["Role"]),
         "membership" => value == "accepted",
-        "scope" => text("/Scope") == value,
-        "driver" => text("/Driver") == value,
+        "scope" => is(&object["Scope"]),
+        "driver" => is(&object["Driver"]),
         "type" => value == "custom",
         "runtime" => value == "container",
         "reference" => object["RepoTags"]
             .as_array()
-            .is_some_and(|tags| tags.iter().any(|it| it == value)),
+            .is_some_and(|tags| tags.iter().any(is)),
         "_up-to-date" => true, // looked at before
         _ => false,
     }
@@ -107,9 +99,8 @@ fn has(object: &Value, key: &str, value: &str) -> bool {
 
 fn capital(word: &str) -> String {
     let mut letters = word.chars();
-    letters
-        .next()
-        .map_or_else(String::new, |first| first.to_uppercase().chain(letters).collect())
+    let first = letters.next().into_iter().flat_map(char::to_uppercase);
+    first.chain(letters).collect()
 }
 
 fn id(object: &Value) -> &str {
@@ -126,9 +117,8 @@ fn name(object: &Value) -> &str {
 /// The one with this id, name, or beginning of an id that no other has.
 pub fn named(all: Vec<Value>, selector: &str) -> Option<Value> {
     let selector = plain(selector);
-    let exact = all
-        .iter()
-        .position(|it| id(it) == selector || name(it) == selector);
+    let is_exact = |it: &Value| id(it) == selector || name(it) == selector;
+    let exact = all.iter().position(is_exact);
     let mut near = (0..all.len()).filter(|at| id(&all[*at]).starts_with(&selector));
     let at = exact.or_else(|| near.next().filter(|_| near.next().is_none()))?;
     all.into_iter().nth(at)

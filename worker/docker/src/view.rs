@@ -4,15 +4,15 @@ use std::net::Ipv4Addr;
 
 use base64::Engine as _;
 use bulkhead_proto::ids::base32_lower;
-use bulkhead_proto::object::{newest, tasks_of};
+use bulkhead_proto::object::{Stored, newest, tasks_of};
 use bulkhead_proto::wire::{
     Availability, ClusterStatus, Config, DesiredState, FailureAction, FileOwner, GenericResource,
-    HealthCheck, Image, Label, Listed, Meta, Network, Node, NodeStatus, PublishMode, PublishedPort,
-    Resources, RestartCondition, Role, Secret, Service, ServiceSpec, Task, TaskState, UpdatePolicy,
-    UpdateState, Volume, object::Object as Any,
+    HealthCheck, Image, Label, Listed, Network, Node, NodeStatus, PublishedPort, Resources, RestartCondition,
+    Role, Secret, Service, ServiceSpec, Task, TaskState, Ulimit, UpdatePolicy, UpdateState, Volume,
+    object::Object as Any,
 };
 use prost::Message as _;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::VERSION;
 
@@ -51,30 +51,23 @@ pub fn time(ms: i64) -> Value {
     }
 }
 
-/// What every object begins with.
-fn with_meta(of: &[u8], meta: Option<&Meta>, rest: Value) -> Value {
-    let meta = meta.cloned().unwrap_or_default();
-    let mut object = json!({
-        "ID": id(of),
-        "Version": { "Index": meta.version },
-        "CreatedAt": time(meta.created_at),
-        "UpdatedAt": time(meta.updated_at),
-    });
-    if let (Some(object), Value::Object(rest)) = (object.as_object_mut(), rest) {
-        object.extend(rest);
-    }
-    object
+/// Adds the keys that most kinds of objects have.
+fn with_meta(of: &impl Stored, mut seen: Value) -> Value {
+    let meta = of.meta().cloned().unwrap_or_default();
+    seen["ID"] = id(of.id()).into();
+    seen["Version"] = json!({ "Index": meta.version });
+    seen["CreatedAt"] = time(meta.created_at);
+    seen["UpdatedAt"] = time(meta.updated_at);
+    seen
 }
 
 fn labels(labels: &[Label], stack: &str) -> Value {
-    let mut all: Map<String, Value> = labels
+    let of_stack = Some((STACK, stack)).filter(|_| !stack.is_empty());
+    labels
         .iter()
-        .map(|it| (it.key.clone(), it.value.clone().into()))
-        .collect();
-    if !stack.is_empty() {
-        all.insert(STACK.to_owned(), stack.into());
-    }
-    all.into()
+        .map(|it| (&*it.key, &*it.value))
+        .chain(of_stack)
+        .collect()
 }
 
 /// What the answering program is.
@@ -123,8 +116,6 @@ fn node(node: &Node, status: &ClusterStatus) -> Value {
         NodeStatus::Down => "unreachable",
         _ => "reachable",
     };
-    let manager =
-        member.map(|it| json!({ "Leader": it.leader, "Reachability": reachability, "Addr": it.address }));
     let state = match node.status() {
         NodeStatus::Ready => "ready",
         NodeStatus::Down => "down",
@@ -137,44 +128,41 @@ fn node(node: &Node, status: &ClusterStatus) -> Value {
         Availability::Drain => "drain",
         _ => "active",
     };
-    let mut seen = with_meta(
-        &node.id,
-        node.meta.as_ref(),
-        json!({
-            "Spec": {
-                "Role": if node.role() == Role::Manager { "manager" } else { "worker" },
-                "Availability": availability,
-                "Labels": labels(&node.labels, ""),
+    let mut seen = json!({
+        "Spec": {
+            "Role": if node.role() == Role::Manager { "manager" } else { "worker" },
+            "Availability": availability,
+            "Labels": labels(&node.labels, ""),
+        },
+        "Description": {
+            "Hostname": node.name,
+            "Platform": { "Architecture": about.architecture, "OS": "linux" },
+            "Resources": {
+                "NanoCPUs": about.cpu_millis * NANOS_PER_MILLI,
+                "MemoryBytes": about.memory_bytes,
+                "GenericResources": generic(&about.resources),
             },
-            "Description": {
-                "Hostname": node.name,
-                "Platform": { "Architecture": about.architecture, "OS": "linux" },
-                "Resources": {
-                    "NanoCPUs": about.cpu_millis * NANOS_PER_MILLI,
-                    "MemoryBytes": about.memory_bytes,
-                    "GenericResources": generic(&about.resources),
-                },
-                "Engine": { "EngineVersion": about.program_version },
-            },
-            "Status": {
-                "State": state,
-                "Message": node.status_reason,
-                "Addr": node.address.rsplit_once(':').map_or(&*node.address, |(host, _)| host),
-            },
-        }),
-    );
-    if let Some(manager) = manager {
-        seen["ManagerStatus"] = manager;
+            "Engine": { "EngineVersion": about.program_version },
+        },
+        "Status": {
+            "State": state,
+            "Message": node.status_reason,
+            "Addr": node.address.rsplit_once(':').map_or(&*node.address, |(host, _)| host),
+        },
+    });
+    if let Some(it) = member {
+        seen["ManagerStatus"] =
+            json!({ "Leader": it.leader, "Reachability": reachability, "Addr": it.address });
     }
-    seen
+    with_meta(node, seen)
 }
 
 fn port(port: &PublishedPort) -> Value {
     json!({
-        "Protocol": if port.udp { "udp" } else { "tcp" },
+        "Protocol": port.protocol(),
         "TargetPort": port.target,
         "PublishedPort": port.host,
-        "PublishMode": if port.mode() == PublishMode::Host { "host" } else { "ingress" },
+        "PublishMode": port.docker_mode(),
     })
 }
 
@@ -219,17 +207,23 @@ fn file(path: &str, name: &str, owner: Option<FileOwner>) -> Value {
     })
 }
 
-/// A check that Docker has, too: a command, or none at all.
+/// The test of a health check as Docker writes it. It is empty for checks by HTTP or TCP, which Docker does not have.
+pub fn health_test(check: &HealthCheck) -> Vec<String> {
+    match (check.none, &check.command[..]) {
+        (true, _) => vec!["NONE".to_owned()],
+        (false, []) => Vec::new(),
+        (false, command) => [&["CMD".to_owned()], command].concat(),
+    }
+}
+
+/// A resource limit as Docker writes it: -1 for no limit.
+pub fn ulimit(limit: u64) -> i64 {
+    i64::try_from(limit).unwrap_or(-1)
+}
+
 fn health(check: &HealthCheck) -> Value {
-    let test: Vec<&str> = match (check.none, check.command.is_empty()) {
-        (true, _) => vec!["NONE"],
-        (false, false) => std::iter::once("CMD")
-            .chain(check.command.iter().map(String::as_str))
-            .collect(),
-        (false, true) => Vec::new(),
-    };
     json!({
-        "Test": test,
+        "Test": health_test(check),
         "Interval": check.interval_ms * NANOS_PER_MILLI,
         "Timeout": check.timeout_ms * NANOS_PER_MILLI,
         "StartPeriod": check.start_period_ms * NANOS_PER_MILLI,
@@ -245,15 +239,7 @@ fn container(spec: &ServiceSpec) -> Value {
     let configs = spec.configs.iter().map(|it| {
         json!({ "File": file(&it.path, &it.name, it.owner), "ConfigID": id(&it.config_id), "ConfigName": it.name })
     });
-    let ulimits = spec.ulimits.iter().map(|it| {
-        let limit = |it: u64| i64::try_from(it).unwrap_or(-1); // -1: no limit
-        json!({ "Name": it.name, "Soft": limit(it.soft), "Hard": limit(it.hard) })
-    });
-    let sysctls: Map<String, Value> = spec
-        .sysctls
-        .iter()
-        .map(|it| (it.name.clone(), it.value.clone().into()))
-        .collect();
+    let limit = |it: &Ulimit| json!({ "Name": it.name, "Soft": ulimit(it.soft), "Hard": ulimit(it.hard) });
     let mut container = json!({
         "Image": spec.image_name,
         "Labels": labels(&[], &spec.stack),
@@ -267,23 +253,19 @@ fn container(spec: &ServiceSpec) -> Value {
         "Mounts": mounts(spec),
         "Secrets": secrets.collect::<Vec<_>>(),
         "Configs": configs.collect::<Vec<_>>(),
-        "Ulimits": ulimits.collect::<Vec<_>>(),
-        "Sysctls": sysctls,
+        "Ulimits": spec.ulimits.iter().map(limit).collect::<Value>(),
+        "Sysctls": spec.sysctls.iter().map(|it| (&*it.name, &*it.value)).collect::<Value>(),
         "CapabilityAdd": spec.capabilities_added,
         "CapabilityDrop": spec.capabilities_dropped,
     });
-    let said = [
-        ("Healthcheck", spec.health.as_ref().map(health)),
-        ("ReadOnly", spec.read_only.map(Value::from)),
-        (
-            "StopSignal",
-            (spec.stop_signal > 0).then(|| spec.stop_signal.to_string().into()),
-        ),
-    ];
-    for (key, value) in said {
-        if let Some(value) = value {
-            container[key] = value;
-        }
+    if let Some(check) = &spec.health {
+        container["Healthcheck"] = health(check);
+    }
+    if let Some(read_only) = spec.read_only {
+        container["ReadOnly"] = read_only.into();
+    }
+    if spec.stop_signal > 0 {
+        container["StopSignal"] = spec.stop_signal.to_string().into();
     }
     container
 }
@@ -370,44 +352,37 @@ pub fn service(summary: &Listed, at: &impl Addresses) -> Value {
     let addresses = spec.networks.iter().filter_map(|it| {
         Some(json!({ "NetworkID": id(&it.network_id), "Addr": format!("{}/32", address?) }))
     });
-    let addresses: Vec<Value> = addresses.collect();
     let mode = match spec.global {
         true => json!({ "Global": {} }),
         false => json!({ "Replicated": { "Replicas": spec.replicas } }),
     };
-    let mut seen = with_meta(
-        &service.id,
-        service.meta.as_ref(),
-        json!({
-            "Spec": {
-                "Name": spec.name,
-                "Labels": labels(&spec.labels, &spec.stack),
-                "TaskTemplate": template(&spec),
-                "Mode": mode,
-                "UpdateConfig": policy(&spec.update.unwrap_or_default()),
-                "RollbackConfig": spec.rollback.as_ref().map(policy),
-                "EndpointSpec": { "Mode": "vip", "Ports": ports },
-            },
-            "Endpoint": { "Spec": { "Mode": "vip", "Ports": ports }, "Ports": ports, "VirtualIPs": addresses },
-            "SpecVersion": { "Index": version_of(&spec) },
-            "ServiceStatus": { "RunningTasks": summary.running, "DesiredTasks": summary.desired, "CompletedTasks": 0 },
-        }),
-    );
-    let state = service.update.as_ref().map(|it| (it, it.state()));
-    let word = state.as_ref().and_then(|(update, state)| match state {
-        UpdateState::Updating if update.back => Some("rollback_started"),
-        UpdateState::Updating => Some("updating"),
-        UpdateState::Paused if update.back => Some("rollback_paused"),
-        UpdateState::Paused => Some("paused"),
-        UpdateState::Completed => Some("completed"),
-        UpdateState::RolledBack => Some("rollback_completed"),
-        UpdateState::Unspecified => None,
+    let mut seen = json!({
+        "Spec": {
+            "Name": spec.name,
+            "Labels": labels(&spec.labels, &spec.stack),
+            "TaskTemplate": template(&spec),
+            "Mode": mode,
+            "UpdateConfig": policy(&spec.update.unwrap_or_default()),
+            "RollbackConfig": spec.rollback.as_ref().map(policy),
+            "EndpointSpec": { "Mode": "vip", "Ports": ports },
+        },
+        "Endpoint": { "Spec": { "Mode": "vip", "Ports": ports }, "Ports": ports, "VirtualIPs": addresses.collect::<Value>() },
+        "SpecVersion": { "Index": version_of(&spec) },
+        "ServiceStatus": { "RunningTasks": summary.running, "DesiredTasks": summary.desired, "CompletedTasks": 0 },
     });
-    if let (Some((update, _)), Some(word)) = (state, word) {
-        seen["UpdateStatus"] =
-            json!({ "State": word, "StartedAt": time(update.since), "Message": update.message });
-    }
-    seen
+    let update = service.update.clone().unwrap_or_default();
+    let state = match update.state() {
+        UpdateState::Unspecified => return with_meta(&service, seen),
+        UpdateState::Updating if update.back => "rollback_started",
+        UpdateState::Updating => "updating",
+        UpdateState::Paused if update.back => "rollback_paused",
+        UpdateState::Paused => "paused",
+        UpdateState::Completed => "completed",
+        UpdateState::RolledBack => "rollback_completed",
+    };
+    seen["UpdateStatus"] =
+        json!({ "State": state, "StartedAt": time(update.since), "Message": update.message });
+    with_meta(&service, seen)
 }
 
 /// A task, with its own address for whoever asks.
@@ -417,10 +392,7 @@ fn task(summary: &Listed, at: &impl Addresses) -> Value {
     let state = match status.state() {
         TaskState::Unspecified => "pending".to_owned(),
         TaskState::Lost => "orphaned".to_owned(),
-        state => state
-            .as_str_name()
-            .trim_start_matches("TASK_STATE_")
-            .to_lowercase(),
+        state => state.as_str_name().replace("TASK_STATE_", "").to_lowercase(),
     };
     let desired = match task.desired() {
         DesiredState::Remove => "remove",
@@ -441,30 +413,26 @@ fn task(summary: &Listed, at: &impl Addresses) -> Value {
         let network = json!({ "ID": id(&it.network_id), "Spec": { "Name": it.name }, "DriverState": { "Name": "overlay" } });
         Some(json!({ "Network": network, "Addresses": [format!("{}/32", address?)] }))
     });
-    let networks: Vec<Value> = networks.collect();
-    with_meta(
-        &task.id,
-        task.meta.as_ref(),
-        json!({
-            "Labels": labels(&spec.labels, &spec.stack),
-            "Spec": template(&spec),
-            "ServiceID": id(&task.service_id),
-            "ServiceName": summary.service_name,
-            "Slot": if spec.global { 0 } else { task.slot },
-            "NodeID": id(&task.node_id),
-            "Status": {
-                "Timestamp": time(status.at),
-                "State": state,
-                "Message": if ended { "ended" } else { &state },
-                "Err": why,
-                "ContainerStatus": { "ContainerID": id(&task.id), "PID": status.pid, "ExitCode": status.exit_code.unwrap_or(0) },
-                "PortStatus": {},
-            },
-            "DesiredState": desired,
-            "NetworksAttachments": networks,
-            "SpecVersion": { "Index": version_of(&spec) },
-        }),
-    )
+    let seen = json!({
+        "Labels": labels(&spec.labels, &spec.stack),
+        "Spec": template(&spec),
+        "ServiceID": id(&task.service_id),
+        "ServiceName": summary.service_name,
+        "Slot": if spec.global { 0 } else { task.slot },
+        "NodeID": id(&task.node_id),
+        "Status": {
+            "Timestamp": time(status.at),
+            "State": state,
+            "Message": if ended { "ended" } else { &state },
+            "Err": why,
+            "ContainerStatus": { "ContainerID": id(&task.id), "PID": status.pid, "ExitCode": status.exit_code.unwrap_or(0) },
+            "PortStatus": {},
+        },
+        "DesiredState": desired,
+        "NetworksAttachments": networks.collect::<Value>(),
+        "SpecVersion": { "Index": version_of(&spec) },
+    });
+    with_meta(&task, seen)
 }
 
 /// A network.
@@ -489,25 +457,15 @@ fn network(network: &Network) -> Value {
 
 /// A secret, without its value.
 fn secret(secret: &Secret) -> Value {
-    with_meta(
-        &secret.id,
-        secret.meta.as_ref(),
-        json!({
-            "Spec": { "Name": secret.name, "Labels": labels(&secret.labels, "") },
-        }),
-    )
+    let spec = json!({ "Name": secret.name, "Labels": labels(&secret.labels, "") });
+    with_meta(secret, json!({ "Spec": spec }))
 }
 
 /// A config; its content is there where the message has it.
 pub fn config(config: &Config) -> Value {
     let data = base64::engine::general_purpose::STANDARD.encode(&config.value);
-    with_meta(
-        &config.id,
-        config.meta.as_ref(),
-        json!({
-            "Spec": { "Name": config.name, "Labels": labels(&config.labels, ""), "Data": data },
-        }),
-    )
+    let spec = json!({ "Name": config.name, "Labels": labels(&config.labels, ""), "Data": data });
+    with_meta(config, json!({ "Spec": spec }))
 }
 
 /// A volume, which Docker knows by its name alone.
@@ -526,11 +484,8 @@ pub fn volume(volume: &Volume) -> Value {
 
 /// An image of the cluster.
 fn image(image: &Image) -> Value {
-    let digest: String = image
-        .manifest_digest
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let digest = image.manifest_digest.iter().map(|byte| format!("{byte:02x}"));
+    let digest: String = digest.collect();
     let created = image.meta.as_ref().map_or(0, |meta| meta.created_at);
     let repository = image.name.rsplit_once(':').map_or(&*image.name, |(name, _)| name);
     json!({
