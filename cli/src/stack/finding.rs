@@ -202,10 +202,12 @@ impl Findings {
         }
     }
 
-    /// Says of the newest one that the cluster can allow it.
-    pub(super) fn grantable(&mut self) {
-        if let Some(newest) = self.0.last_mut() {
-            newest.is_grantable = true;
+    /// Marks the finding of this kind and place as one that a grant of the cluster can allow.
+    pub(super) fn grantable(&mut self, kind: Kind, place: &Place) {
+        let place = (&*place.source.name, place.line, &*place.key());
+        let mut all = self.0.iter_mut();
+        if let Some(found) = all.find(|it| it.kind == kind && it.place() == place) {
+            found.is_grantable = true;
         }
     }
 

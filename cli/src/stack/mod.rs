@@ -69,5 +69,5 @@ fn host_network(it: &mut Reader<'_>, place: &Place) {
         "in the host's network a task listens and calls as a program of the host, which has to be granted";
     let help = "leave it out where you can: other services call it by its name, and whoever is outside by 'ports', with mode: host on the node itself. Otherwise let the host offer it, and 'bulkhead grant create host-network'";
     it.add(Kind::HostNetwork, place, what, help);
-    it.findings.grantable();
+    it.findings.grantable(Kind::HostNetwork, place);
 }

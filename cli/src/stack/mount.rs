@@ -185,7 +185,7 @@ fn refuse(it: &mut Reader<'_>, place: &Place, source: &str, read_only: bool) {
         let help = "use a volume, which 'bulkhead volume import' fills with what is there; or let the host offer it, and 'bulkhead grant create host-folder'";
         it.add(Kind::HostFolder, place, what, help);
         if source.starts_with('/') {
-            it.findings.grantable();
+            it.findings.grantable(Kind::HostFolder, place);
         }
     } else {
         let what = format!("'{source}' is not beside this file");

@@ -288,7 +288,7 @@ fn devices(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
         let text = parts.join(":");
         it.add(Kind::Device, &item.place, DEVICE, GRANT_DEVICE);
         if let Ok(Mount::Host(device)) = crate::mount::device(&text) {
-            it.findings.grantable();
+            it.findings.grantable(Kind::Device, &item.place);
             to.spec.host_folders.push(device);
             all.push(text);
         }

@@ -478,3 +478,11 @@ services:
         (&["up".to_owned()][..], &[][..])
     );
 }
+
+#[test]
+fn a_host_folder_that_two_services_share_makes_nothing_else_grantable() {
+    let text = "services:\n  a: &a {image: \"a:1\", volumes: [\"/srv:/srv\"], privileged: true}\n  b: *a\n";
+    let application = super::project::read_document(text);
+    let never: Vec<&str> = application.never_granted().map(|it| it.kind.name()).collect();
+    assert_eq!(never, ["privileged"]);
+}
