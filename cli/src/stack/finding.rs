@@ -5,7 +5,7 @@ use serde::{Serialize, Serializer};
 
 use super::yaml::Place;
 
-/// Findings that one answer has. More are one kind of mistake, made often.
+/// Findings of each weight that one answer has. More are one kind of mistake, made often.
 const MOST: usize = 200;
 
 /// What follows from a finding.
@@ -197,7 +197,8 @@ impl Findings {
             is_grantable: false,
         };
         let is_known = |it: &Finding| it.kind == kind && it.place() == new.place();
-        if self.0.len() < MOST && !self.0.iter().any(is_known) {
+        let as_heavy = self.0.iter().filter(|it| it.kind.weight() == kind.weight());
+        if as_heavy.count() < MOST && !self.0.iter().any(is_known) {
             self.0.push(new);
         }
     }

@@ -486,3 +486,10 @@ fn a_host_folder_that_two_services_share_makes_nothing_else_grantable() {
     let never: Vec<&str> = application.never_granted().map(|it| it.kind.name()).collect();
     assert_eq!(never, ["privileged"]);
 }
+
+#[test]
+fn many_warnings_hide_no_error() {
+    let unset = ["$UNSET"; 300].join(", ");
+    let text = format!("services:\n  a: {{image: \"a:1\", command: [{unset}], usre: x}}\n");
+    check(&text, "errors", &["unknown-key :2 services.a.usre"]);
+}
