@@ -1,4 +1,4 @@
-//! What the command takes from its surroundings, read once.
+//! What the command reads from its environment variables and its terminal.
 
 use std::ffi::OsStr;
 use std::io::IsTerminal;

@@ -142,7 +142,7 @@ impl Publish {
         let mut all = Self::default();
         for part in text.split(',') {
             let once = |slot: &mut Option<String>, value: &str| match slot.replace(value.to_owned()) {
-                Some(_) => Err(format!("'{part}' says again what was said")),
+                Some(_) => Err(format!("'{part}' repeats a key")),
                 None => Ok(()),
             };
             match part.split_once('=') {
@@ -212,7 +212,7 @@ fn address(text: &str) -> Result<IpAddr, String> {
     let address = bare.unwrap_or(text).parse();
     match address.map_err(|_| format!("'{text}' is no address"))? {
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Err(format!(
-            "'{text}' is none: leave it out, and have the workers publish on it with --publish-address"
+            "'{text}' is not one address: leave it out, and have the workers publish on it with --publish-address"
         )),
         address => Ok(address),
     }

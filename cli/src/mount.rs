@@ -140,7 +140,7 @@ pub(crate) fn mount(text: &str) -> Result<Mount, Refusal> {
             tmpfs(&format!("{target}{size}"))
         }
         "bind" if size.is_none() => of_host(place, source, target, read_only),
-        "volume" | "tmpfs" | "bind" => Err(wrong(format!("'{text}' mixes what belongs to two types"))),
+        "volume" | "tmpfs" | "bind" => Err(wrong(format!("'{text}' mixes the options of two types"))),
         other => Err(wrong(format!("there is no type '{other}'"))),
     }
 }

@@ -47,32 +47,32 @@ pub(crate) enum PolicyVerb {
         #[command(flatten)]
         filters: Filters,
     },
-    /// Removes the policy of services: those of their --allow-from may send anything then, and those that only the policy named nothing
+    /// Removes the policy of services: callers in --allow-from may then send any request, and callers that only the policy named may no longer call
     #[command(visible_alias = "remove")]
     Rm {
         /// Names or ids
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
     },
-    /// Says whether a file lets a request; ends with 8 if not
+    /// Says whether a file of permissions allows a request; exits with 8 if not
     Test {
         /// The permissions, '-' for stdin
         file: String,
-        /// Who asks: a service, or @outside
+        /// The caller: a service, or @outside
         caller: String,
         #[command(flatten)]
         request: Request,
     },
-    /// Says whether a service lets another one send a request, and why; ends with 8 if not
+    /// Says whether a service lets another one send a request, and why; exits with 8 if not
     Why {
-        /// Who asks: a service, or @outside
+        /// The caller: a service, or @outside
         caller: String,
-        /// Who is asked
+        /// The service that is called
         service: String,
         #[command(flatten)]
         request: Request,
     },
-    /// Prints permissions for the requests that a service was sent, to look at and to set
+    /// Suggests permissions for the requests that a service has received; review them before 'policy set'
     Suggest {
         /// Name or id
         service: String,
@@ -87,7 +87,7 @@ pub(crate) struct Request {
     method: String,
     /// Like /user/7
     path: String,
-    /// The service's port, where permissions with CONNECT let all on one
+    /// The service's port; it matters if a CONNECT permission allows everything on one port
     #[arg(long)]
     port: Option<u16>,
 }
@@ -167,7 +167,7 @@ fn set(spec: &mut ServiceSpec, permissions: Option<Vec<Permission>>, audit: bool
     let permissions = permissions.or(known).unwrap_or_default();
     if permissions.is_empty() && !audit {
         let place = format!("service {}", spec.name);
-        let why = "it has no permission, and none was given";
+        let why = "the service has no permissions, and no file with permissions was given";
         let help = "name a file with permissions, or let requests be looked at first with --audit";
         return Err(Refusal::new(Code::BadField, place, why, help));
     }
@@ -354,13 +354,16 @@ async fn suggest(app: &mut App<'_>, service: String) -> Result<(), Refusal> {
     }
     if permissions.is_empty() {
         let help = format!("let its callers work for a while after 'bulkhead policy set {name} --audit'");
-        let (place, why) = (format!("service {name}"), "no request to it was looked at");
+        let (place, why) = (
+            format!("service {name}"),
+            "no request to the service has been recorded",
+        );
         return Err(Refusal::new(Code::NotFound, place, why, help));
     }
     for call in to_it().filter(|it| is_beside_requests(it, to_it())) {
         let (caller, port) = (&call.caller, call.port);
         app.say(&format!(
-            "'{caller}' said something else than HTTP on port {port}, too: that is left out, since a permission for it lets any request"
+            "'{caller}' also used another protocol than HTTP on port {port}: that is left out, since a permission for it would allow any request"
         ));
     }
     let mut allowed = permissions.iter().flat_map(|it| &it.allow);

@@ -71,7 +71,7 @@ pub fn duration(text: &str) -> Result<Duration, Refusal> {
     let mut rest = text;
     let mut nanos: u128 = 0;
     while !rest.is_empty() {
-        let (number, after) = leading_number(rest).ok_or_else(|| refuse("has no number where one is due"))?;
+        let (number, after) = leading_number(rest).ok_or_else(|| refuse("lacks a number before a unit"))?;
         let end = after.find(is_of_number).unwrap_or(after.len());
         let (unit, next) = after.split_at(end);
         let no_unit = || refuse("needs a unit after each number: ns, us, ms, s, m, h or d");

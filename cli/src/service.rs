@@ -1,4 +1,4 @@
-//! `service`: what should run, and how many of it.
+//! `bulkhead service`: creates, changes, shows and removes services.
 
 mod convergence;
 pub(crate) mod difference;
@@ -37,13 +37,13 @@ const REBASES: usize = 5;
 pub(crate) enum ServiceVerb {
     /// Creates a service and waits until it runs
     Create(Box<spec::Create>),
-    /// Changes a service, one replica after the other; without a change a paused update goes on
+    /// Changes a service, one replica after the other. Without any change, it resumes a paused update
     Update(Box<Update>),
-    /// Gives a service the spec that it had before
+    /// Rolls a service back to an earlier spec
     Rollback {
-        /// Name or id, of which the first 12 characters will do
+        /// The service's name or id; the first 12 characters of an id are enough
         service: String,
-        /// A number that 'bulkhead service history' shows; the one before unless said
+        /// A number that 'bulkhead service history' shows [default: the previous spec]
         #[arg(long, value_name = "NUMBER")]
         to: Option<u64>,
         #[command(flatten)]
@@ -51,27 +51,27 @@ pub(crate) enum ServiceVerb {
     },
     /// Lists the specs that a service can go back to
     History {
-        /// Name or id, of which the first 12 characters will do
+        /// The service's name or id; the first 12 characters of an id are enough
         service: String,
         #[command(flatten)]
         filters: Filters,
     },
     /// Shows what changed from one spec of a service to another
     Diff {
-        /// Name or id, of which the first 12 characters will do
+        /// The service's name or id; the first 12 characters of an id are enough
         service: String,
-        /// A number that 'bulkhead service history' shows [default: the one before]
+        /// A number that 'bulkhead service history' shows [default: the previous spec]
         #[arg(long, value_name = "NUMBER")]
         from: Option<u64>,
-        /// Another one [default: the newest]
+        /// The number to compare it with [default: the newest spec]
         #[arg(long, value_name = "NUMBER")]
         to: Option<u64>,
     },
-    /// Moves tasks to nodes that have fewer, as after nodes came back. Nothing moves by itself, since a move is a restart
+    /// Moves tasks to nodes that run fewer tasks, for example after nodes came back. The cluster never does this by itself, since a move restarts the task
     Rebalance(rebalance::Rebalance),
     /// Replaces the tasks of services, under their own rules for updates
     Restart {
-        /// Names or ids, of which the first 12 characters will do
+        /// Names or ids of services; the first 12 characters of an id are enough
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
         #[command(flatten)]
@@ -93,15 +93,15 @@ pub(crate) enum ServiceVerb {
     },
     /// Lists the tasks of services, ended ones too
     Ps {
-        /// Names or ids, of which the first 12 characters will do
+        /// Names or ids of services; the first 12 characters of an id are enough
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
         #[command(flatten)]
         filters: Filters,
     },
-    /// Shows services whole
+    /// Shows all details of services
     Inspect {
-        /// Names or ids, of which the first 12 characters will do
+        /// Names or ids of services; the first 12 characters of an id are enough
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
     },
@@ -112,15 +112,15 @@ pub(crate) enum ServiceVerb {
     /// Removes services and their tasks, and waits until they are gone
     #[command(visible_alias = "remove")]
     Rm {
-        /// Names or ids, of which the first 12 characters will do
+        /// Names or ids of services; the first 12 characters of an id are enough
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Says for each node why it can take a replica, or not
+    /// Explains for each node whether it can take a replica, and why
     Explain {
-        /// Name or id, of which the first 12 characters will do
+        /// The service's name or id; the first 12 characters of an id are enough
         service: String,
     },
 }
@@ -128,7 +128,7 @@ pub(crate) enum ServiceVerb {
 /// Whether and how long a command waits.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Waiting {
-    /// Does not wait for the end of it
+    /// Returns at once, without waiting until the cluster is done
     #[arg(short, long)]
     detach: bool,
     #[command(flatten)]
@@ -138,7 +138,7 @@ pub(crate) struct Waiting {
 /// Flags of `service update`.
 #[derive(Debug, Args)]
 pub(crate) struct Update {
-    /// Name or id, of which the first 12 characters will do
+    /// The service's name or id; the first 12 characters of an id are enough
     service: String,
     #[command(flatten)]
     changes: spec::Changes,
@@ -236,7 +236,7 @@ pub(crate) async fn moved_on(
 ) -> Result<Exit, Refusal> {
     app.print(&format!("{}\n", text::id(new)))?;
     if old == new {
-        app.say("it has this value already, and nothing changes");
+        app.say("the value is the same as before, so nothing changes");
         return Ok(Exit::Done);
     }
     let uses = |id: &[u8], spec: &ServiceSpec| {
@@ -322,7 +322,7 @@ fn back(service: &Service, to: Option<u64>) -> Result<ServiceSpec, Refusal> {
     let place = format!("service {}", newest(service).name);
     let state = service.update.as_ref().map(|it| it.state());
     if to.is_none() && state == Some(UpdateState::RolledBack) {
-        let why = "it went back by itself, since the spec before this one failed";
+        let why = "the service has rolled back by itself already, because its previous spec failed";
         let help = "'bulkhead service history' lists what it can go back to, with --to NUMBER";
         return Err(Refusal::new(Code::BadField, place, why, help));
     }

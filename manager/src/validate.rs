@@ -182,7 +182,7 @@ impl Check {
     fn mount_point(&mut self, field: &str, path: &str) {
         self.plain_path(field, path);
         if RESERVED.iter().any(|folder| is_within(path, folder)) {
-            let what = format!("{} is the sandbox's own place", quoted(path));
+            let what = format!("{} is reserved by the sandbox", quoted(path));
             let hint = "choose a path outside of /proc, /sys, /dev, /run/secrets and /workload-api.sock";
             self.add(field, what, hint);
         }
@@ -207,8 +207,8 @@ impl Check {
             }
             self.at_most(&field, key.len().max(value.chars().count()), limits::LABEL_CHARS);
             if !is_printable(value) {
-                let what = format!("the value {} has a character that is not shown", quoted(value));
-                self.add(&field, what, "write it without");
+                let what = format!("the value {} has an unprintable character", quoted(value));
+                self.add(&field, what, "remove that character");
             }
             self.once(keys.insert(key), &field, key);
         }
@@ -317,7 +317,7 @@ impl Check {
             || spec.workload_api
             || spec.sees_cluster;
         if spec.host_network && is_inside {
-            let what = "a service in the network of its host has no part in the cluster's";
+            let what = "a service in the network of its host cannot use the cluster's network";
             let hint = "leave out ports, networks, calls, egress and certificates: its programs listen and call as those of the host do";
             self.add("host_network", what, hint);
         }
@@ -383,7 +383,7 @@ impl Check {
             let is_canonical = |at: IpAddr| !at.is_unspecified() && port.clone().on(at) == *port;
             if !port.at().is_none_or(is_canonical) || !matches!(port.address_v6.len(), 0 | 16) {
                 let hint = "name one address of IPv4 or of IPv6";
-                self.add(&format!("{field}.address"), "it is no address", hint);
+                self.add(&format!("{field}.address"), "it is not one IP address", hint);
             }
             if ports[..number].iter().any(|it| it.overlaps(port)) {
                 let what = format!("the host port {} is there twice", port.on_host());
@@ -428,7 +428,7 @@ impl Check {
             for alias in &network.aliases {
                 let is_lower = !alias.contains(|c: char| c.is_ascii_uppercase());
                 if !is_word(alias, limits::NAME_CHARS) || !is_lower || alias.split('.').any(str::is_empty) {
-                    let what = format!("{} is no name that others can call", quoted(alias));
+                    let what = format!("{} is not a valid alias", quoted(alias));
                     self.add(&field, what, "use a-z, 0-9, '-', '_' and '.'");
                 }
             }
@@ -472,7 +472,7 @@ impl Check {
         for (field, constraint) in self.each("constraints", &spec.constraints, LIST) {
             match Constraint::try_from(constraint) {
                 Ok(parsed) if parsed.attribute == Attribute::Hostname && !spec.secrets.is_empty() => {
-                    let what = "a node's host name is its own word and cannot place a secret";
+                    let what = "a node chooses its own host name, so a constraint on it cannot place a service with secrets";
                     self.add(&field, what, "use node.id or node.labels.<key>");
                 }
                 Ok(_) => {}
@@ -523,20 +523,20 @@ impl Check {
         for (field, resource) in self.each("resources", &spec.resources, LIST) {
             if !is_word(&resource.name, limits::NAME_CHARS) || !names.insert(&resource.name) {
                 let name = quoted(&resource.name);
-                let what = format!("{name} is no name of something that nodes count, or there twice");
+                let what = format!("{name} is not the name of a generic resource, or is there twice");
                 let hint = "use letters, digits, '.', '_' and '-', as in the nodes' own files: gpu=1";
                 self.add(&field, what, hint);
             }
             if resource.amount == 0 {
-                self.add(&field, "it asks for none", "ask for one or more, or leave it out");
+                self.add(&field, "the count is 0", "ask for one or more, or leave it out");
             }
         }
         if !PRIORITIES.contains(&spec.priority) {
-            let what = format!("{} is too far from the usual 0", spec.priority);
+            let what = format!("{} is out of range", spec.priority);
             self.add("priority", what, "use -1000 to 1000");
         }
         if spec.pack && !spec.spread.is_empty() {
-            let what = "its replicas are to fill nodes up, and to be spread";
+            let what = "replicas cannot be both packed and spread";
             self.add("spread", what, "choose one of them");
         }
     }
@@ -584,7 +584,7 @@ impl Check {
         let http = health.http.as_ref();
         let ways = [!health.command.is_empty(), http.is_some(), health.tcp_port > 0];
         if ways.into_iter().filter(|is_said| *is_said).count() > usize::from(!health.none) {
-            let what = "it says more than one way to ask, or also that there is none";
+            let what = "the health check has more than one kind of test, or a test although it is turned off";
             self.add("health", what, "choose a command, HTTP, TCP or none");
         }
         for port in http.map(|it| it.port).into_iter().chain([health.tcp_port]) {
@@ -600,7 +600,7 @@ impl Check {
         self.at_most("health.start_interval", health.start_interval_ms, DAY_MS);
         let too_short = 1..HEALTH_INTERVAL_MS;
         if too_short.contains(&health.interval_ms) || too_short.contains(&health.start_interval_ms) {
-            let hint = "ask less often: each check costs the node some work";
+            let hint = "check less often: each check costs the node some work";
             self.add(
                 "health.interval",
                 format!("less than {HEALTH_INTERVAL_MS} ms"),
@@ -621,7 +621,11 @@ impl Check {
         }
         if spec.sandbox() == wire::Sandbox::Restricted && !spec.capabilities_added.is_empty() {
             let hint = "choose the sandbox 'baseline', or add none";
-            self.add("capabilities", "the sandbox 'restricted' has none", hint);
+            self.add(
+                "capabilities",
+                "the sandbox 'restricted' has no capabilities",
+                hint,
+            );
         }
         self.at_most("shm_size", spec.shm_bytes, *TMPFS_BYTES.end());
         self.entries("ulimits", &spec.ulimits, LIST);

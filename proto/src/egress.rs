@@ -1,7 +1,7 @@
 //! Places outside of the cluster that a service may call, as they are written: `api.example.com:443`, `*.debian.org:443`,
 //! `10.1.2.0/24:5432`, `*:443` for every place with that port, and `any`.
 //!
-//! Command line, managers and workers read them by this one grammar, and none is believed that leads inwards.
+//! The command line, managers and workers all read them with this grammar. It refuses addresses of the node itself and of the cluster's network.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -1,6 +1,6 @@
-//! Who may send which requests to a service: its own say, of which a policy is the finer part.
+//! Decides who may send which requests to a service, from its list of callers and its policy.
 //!
-//! A permission has a method, a resource and the services that it is for; what none lets is refused. Proxies judge by this code, managers
+//! A permission has a method, a resource and the services that it is for; a request that no permission allows is refused. Proxies judge by this code, managers
 //! check with it what operators write, and the command line answers questions with it, so that all three say the same.
 
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Whether a program that ended by itself is started again: managers do it, and who waits for a service has to know.
+//! Decides whether a task that ended by itself is started again. Managers act on it, and the command line needs it when it waits for a service.
 
 use crate::wire::{RestartCondition, RestartPolicy, TaskState};
 

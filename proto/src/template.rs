@@ -1,4 +1,4 @@
-//! Places in a text that differ from task to task, as container engines write them: `{{.Task.Slot}}`, also with blanks inside, and
+//! Fills in the placeholders in a text that differ from task to task. They are written as for Docker: `{{.Task.Slot}}`, also with blanks inside, and
 //! `{{env "NAME"}}`.
 
 use crate::limits;

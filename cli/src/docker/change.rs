@@ -1,4 +1,4 @@
-//! Requests that change the cluster, for sockets that may.
+//! The requests of Docker's API that change the cluster. They are served only with `--allow-changes`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -65,7 +65,7 @@ pub(super) async fn change(
         (Method::DELETE, [kind, selector]) => remove(operator, kind, selector, query).await,
         _ => {
             let why = format!(
-                "{path} is nothing that can be done here: services, secrets, configs, networks, volumes and nodes are changed; for the cluster itself and for containers there is the bulkhead command"
+                "{path} is not supported here: services, secrets, configs, networks, volumes and nodes are changed; for the cluster itself and for containers there is the bulkhead command"
             );
             Err((StatusCode::NOT_IMPLEMENTED, why))
         }
@@ -135,7 +135,7 @@ async fn update_service(operator: &Operator, selector: &str, body: &Value, query
         request_id: text::new_id().to_vec(),
         selector: text::id(&service.id),
         spec: Some(spec),
-        version: version.map_err(|_| bad("the version that it was read from is missing"))?,
+        version: version.map_err(|_| bad("the parameter 'version' is missing"))?,
     };
     let place = format!("service {}", current.name);
     connection

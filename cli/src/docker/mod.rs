@@ -1,6 +1,6 @@
 //! `api docker`: a part of Docker's API on a socket of this machine, for tools that look at a cluster, and where that is asked for change it.
 //!
-//! What cannot be answered truly is an error that says why.
+//! A request that has no true answer here gets an error that says why.
 
 mod change;
 mod events;
@@ -36,12 +36,12 @@ const CLIENTS: usize = 64;
 /// Other APIs that the cluster speaks.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ApiVerb {
-    /// Answers programs that speak Docker's API, until it is interrupted; they see the swarm's side of it
+    /// Answers programs that speak Docker's API, until it is interrupted. It serves the swarm part of that API
     Docker {
         /// The Unix socket that is made, which only you can open; DOCKER_HOST=unix://PATH names it to others
         #[arg(long, value_name = "PATH")]
         listen: PathBuf,
-        /// Lets them change the cluster as you may: 'docker service create' and 'docker stack deploy' do their work
+        /// Lets those programs change the cluster with your rights, so that 'docker service create' and 'docker stack deploy' work
         #[arg(long)]
         allow_changes: bool,
     },

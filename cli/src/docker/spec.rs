@@ -1,5 +1,5 @@
-//! Docker's description of a service as a stack file with this one service in it: then everything that holds for stack files holds for it, with the
-//! same words about what is not allowed.
+//! Translates Docker's description of a service into a stack file with this one service. So the rules of stack files hold for it, and it is refused
+//! with the same messages.
 
 use bulkhead_docker::{named, view};
 use bulkhead_proto::wire::{PublishedPort, ServiceSpec};
@@ -255,7 +255,7 @@ fn document(name: &str, spec: &Value, all_networks: &[Value]) -> Result<Value, S
     let template = &spec["TaskTemplate"];
     let container = &template["ContainerSpec"];
     if !container.is_object() {
-        return Err("there are services of containers only, and no plugins".to_owned());
+        return Err("only services of containers are supported, not plugins".to_owned());
     }
     let image = container["Image"].as_str().unwrap_or_default();
     // What a name stands for is fixed by the cluster itself.

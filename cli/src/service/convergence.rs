@@ -1,4 +1,4 @@
-//! When a service is where it was told to be: a pure judgement, and the loop that looks.
+//! Waits until a service runs as its spec says. A pure function judges its tasks, and a loop polls the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

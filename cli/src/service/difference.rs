@@ -1,4 +1,4 @@
-//! What changes from one spec to another, in lines for people.
+//! Describes the differences between two specs in lines for people, for `service diff` and `stack plan`.
 
 use bulkhead_proto::wire::{Service, ServiceSpec, ServiceVersion};
 use serde_json::Value;
@@ -25,7 +25,7 @@ pub(super) fn print(
     let Some((from, to)) = from.zip(to) else {
         let place = format!("service {}", super::newest(service).name);
         let help = "'bulkhead service history' lists those that are kept";
-        let reason = "it has no such specs to compare";
+        let reason = "the service does not have both of the specs to compare";
         return Err(Refusal::new(Code::NotFound, place, reason, help));
     };
     let spec = |it: &ServiceVersion| it.spec.clone().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Whether a replica's program ends instead of staying up: that is known long before the time to wait is over.
+//! Finds out whether a replica's program keeps ending, so that a command can fail long before its timeout.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Secrets and configs as a service is given them: `NAME,target=/etc/app.conf,uid=33,gid=33,mode=0440`.
+//! Reads and shows the secrets and configs of a service: `NAME,target=/etc/app.conf,uid=33,gid=33,mode=0440`.
 
 use bulkhead_proto::wire::{ConfigReference, FileOwner, SecretReference};
 use serde_json::{Value, json};
@@ -60,7 +60,7 @@ fn written(text: &str) -> Result<Written, String> {
         }
     }
     match all.source.is_empty() {
-        true => Err("say which one, as NAME or source=NAME".into()),
+        true => Err("the name is missing: write NAME or source=NAME".into()),
         false => Ok(all),
     }
 }
@@ -91,7 +91,7 @@ pub(super) fn secret(text: &str) -> Result<SecretReference, String> {
 pub(super) fn config(text: &str) -> Result<ConfigReference, String> {
     let written = written(text)?;
     if written.tls_port > 0 {
-        return Err("a certificate's key is a secret, and no config".into());
+        return Err("tls= is only for secrets, since a certificate's key must stay secret".into());
     }
     let target = written.target.unwrap_or_else(|| written.source.clone());
     Ok(ConfigReference {

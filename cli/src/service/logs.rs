@@ -20,7 +20,7 @@ use crate::task;
 /// Flags of `service logs`.
 #[derive(Debug, Args)]
 pub(crate) struct Logs {
-    /// Name or id, of which the first 12 characters will do
+    /// The service's name or id; the first 12 characters of an id are enough
     service: String,
     #[command(flatten)]
     lines: Lines,
@@ -41,16 +41,16 @@ struct Lines {
     /// Only of this task: its number, like 2, its name, like web.2, or the beginning of its id
     #[arg(long, value_name = "TASK")]
     task: Option<String>,
-    /// Goes on with what is written later
+    /// Keeps printing new lines as they are written
     #[arg(short, long)]
     follow: bool,
     /// Only the last lines of each task
     #[arg(short = 'n', long, value_name = "LINES")]
     tail: Option<u64>,
-    /// Only what is newer: a duration like 10m, or a time like 2026-01-31T12:00:00Z
+    /// Only lines written after this: a duration like 10m, or a time like 2026-01-31T12:00:00Z
     #[arg(long, value_name = "WHEN", value_parser = since)]
     since: Option<Since>,
-    /// Only what is older
+    /// Only lines written before this
     #[arg(long, value_name = "WHEN", value_parser = since, conflicts_with = "follow")]
     until: Option<Since>,
     /// Only lines in which this regular expression is found

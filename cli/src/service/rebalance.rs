@@ -14,7 +14,7 @@ use crate::refusal::{Exit, Refusal};
 /// Flags of `service rebalance`.
 #[derive(Debug, Args)]
 pub(crate) struct Rebalance {
-    /// Names or ids, of which the first 12 characters will do [default: all services]
+    /// Names or ids of services; the first 12 characters of an id are enough [default: all services]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     /// Shows what would move, and moves nothing; the exit code is 11 where something would

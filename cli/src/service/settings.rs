@@ -21,16 +21,16 @@ use crate::quantity::{above_0, cpus, millis, size};
 /// All groups of settings.
 #[derive(Debug, Args)]
 pub(super) struct Settings {
-    /// USER[:GROUP], names or numbers, in place of the image's; empty: the image's again
+    /// Runs the program as USER[:GROUP], by name or number. An empty value goes back to the image's user
     #[arg(short, long)]
     user: Option<String>,
     /// What the program may do inside its sandbox: 'baseline' lets root give files to other users and become one of them, as
-    /// start scripts of databases and web servers do; 'restricted' nothing of that. Unless said, 'baseline' for an image that
-    /// starts as root
+    /// start scripts of databases and web servers do; 'restricted' allows neither [default: 'baseline' if the image
+    /// starts as root, else 'restricted']
     #[arg(long, value_name = "restricted|baseline", value_parser = SANDBOX.parser())]
     sandbox: Option<i32>,
-    /// Whether only volumes, --tmpfs, /tmp and /dev/shm can be written. Unless said, yes, but for the sandbox 'baseline'. What is written
-    /// elsewhere is in memory, and gone with the task
+    /// Whether only volumes, --tmpfs, /tmp and /dev/shm can be written. If false, what is written elsewhere is kept in memory, and lost
+    /// when the task ends [default: true, except in the sandbox 'baseline']
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     read_only: Option<bool>,
     #[command(flatten)]
@@ -71,21 +71,21 @@ struct Rollout {
     /// How often a task is started again at most; 0: no bound
     #[arg(long, value_name = "COUNT")]
     restart_max_attempts: Option<u32>,
-    /// A task that ran for so long started well: then restarts are counted anew
+    /// Resets the count of restarts once a task has run for this long
     #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
     restart_window: Option<u64>,
-    /// Starts no other task for one that the cluster stopped, or whose node was lost. With --restart-condition none no work is begun twice; otherwise
-    /// it is done once at least
+    /// Does not replace a task that the cluster stopped or whose node was lost. Together with --restart-condition none, no work is begun twice;
+    /// without this flag, work is done at least once
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     at_most_once: Option<bool>,
-    /// When it runs, each task to its end: minute, hour, day, month, day of the week and a time zone, like '0 3 * * * Europe/Berlin'.
+    /// Runs the service as a job at these times: minute, hour, day, month, day of the week and a time zone, like '0 3 * * * Europe/Berlin'.
     /// 'service restart' runs it once more; '' takes the schedule away
     #[arg(long, value_name = "TIMES")]
     schedule: Option<String>,
-    /// What becomes of a run that is due while the one before goes on
+    /// What happens when a run is due while the previous run is still going
     #[arg(long, value_name = "skip|wait|replace", value_parser = OVERLAP.parser())]
     schedule_overlap: Option<i32>,
-    /// Leaves a run out that could not begin for so long
+    /// Skips a run that could not begin within this time
     #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
     schedule_deadline: Option<u64>,
     /// Spreads replicas over the values that nodes have for this label, like zone
@@ -141,14 +141,14 @@ struct Forward {
     /// Replicas that an update replaces at once
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     update_parallelism: Option<u32>,
-    /// How long an update waits between them
+    /// How long an update waits between two batches of replicas
     #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
     update_delay: Option<u64>,
     /// How long a new replica has to stay up before the next one is replaced
     #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
     update_monitor: Option<u64>,
-    /// Whether the new replica runs before the old one ends. With a volume that it writes to, or a bound of replicas on a node, the old one
-    /// ends first in any case
+    /// Whether the new replica runs before the old one ends. With a writable volume or --replicas-max-per-node, the old one
+    /// always ends first
     #[arg(long, value_name = "stop-first|start-first", value_parser = UPDATE_ORDER.parser())]
     update_order: Option<i32>,
     /// What an update does when a new replica does not stay up
@@ -173,10 +173,10 @@ impl Forward {
 /// How a rollback replaces the tasks.
 #[derive(Debug, Args)]
 struct Back {
-    /// Replicas that a rollback replaces at once [default: as for updates, like all that follows]
+    /// Replicas that a rollback replaces at once [default for every --rollback flag: as for updates]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     rollback_parallelism: Option<u32>,
-    /// How long a rollback waits between them
+    /// How long a rollback waits between two batches of replicas
     #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
     rollback_delay: Option<u64>,
     /// How long a replica has to stay up in a rollback
@@ -232,17 +232,17 @@ struct Needs {
     /// Processes that a task may have
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     limit_pids: Option<u32>,
-    /// Something that nodes count, like gpu=1 or licence=1; 0 takes it away. Which nodes have how many, their own administrators say
+    /// A generic resource that each task needs, like gpu=1 or licence=1; a count of 0 removes it. A node's administrator declares how many it has
     #[arg(long, value_name = "NAME=COUNT", value_parser = value::resource, visible_alias = "generic-resource")]
     resource: Vec<GenericResource>,
-    /// How much it matters, from -1000 to 1000 [default: 0]. Where no node has room, tasks of services with a lower one end for it
+    /// The priority, from -1000 to 1000 [default: 0]. If no node has room, tasks of services with a lower priority are stopped to make room
     #[arg(long, value_name = "NUMBER", allow_negative_numbers = true, value_parser = clap::value_parser!(i32).range(-1_000..=1_000))]
     priority: Option<i32>,
     /// Whether its replicas fill nodes up one after the other, in place of being spread over all
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pack: Option<bool>,
-    /// Whether its programs are in the network of their host, which needs an offer of the host and a grant. They have no part in that of the cluster
-    /// then
+    /// Whether its programs are in the network of their host, which needs an offer of the host and a grant. The service then has no networks, ports
+    /// or calls in the cluster
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     host_network: Option<bool>,
 }
@@ -271,17 +271,17 @@ impl Needs {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Health")]
 struct Health {
-    /// A command for the image's shell, or a list like ["/app", "check"]; the task is well when it ends with 0. Until then the task does
+    /// A command for the image's shell, or a list like ["/app", "check"]; the task is healthy when it exits with 0. Until then the task does
     /// not count as running, and updates and published ports wait for it
     #[arg(long, value_name = "COMMAND", value_parser = value::health_command, group = "probe")]
     health_cmd: Option<value::Command>,
-    /// A page that answers with 200 to 399, like 8080/ready; the image needs no program for it
+    /// Checks that an HTTP request is answered with 200 to 399, like 8080/ready; the image needs no program for it
     #[arg(long, value_name = "PORT[/PATH]", value_parser = value::health_http, group = "probe")]
     health_http: Option<HttpCheck>,
-    /// A port that takes connections; the image needs no program for it
+    /// Checks that a port accepts TCP connections; the image needs no program for it
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u32).range(1..=65_535), group = "probe")]
     health_tcp: Option<u32>,
-    /// Asks nothing, whatever the image says
+    /// Turns health checks off, also the image's
     #[arg(long, group = "probe")]
     no_healthcheck: bool,
     /// Time between two checks [default: the image's, else 30s]
@@ -293,7 +293,7 @@ struct Health {
     /// Failures in a row after which a task is replaced [default: the image's, else 3]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     health_retries: Option<u32>,
-    /// Further time for a task to start in [default: the image's, else none]
+    /// Extra time that a task has to start [default: the image's, else none]
     #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
     health_start_period: Option<u64>,
     /// The longest time between two checks of a task that starts [default: the image's, else 1s]
@@ -327,17 +327,17 @@ impl Health {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Program")]
 struct Process {
-    /// The program, in place of the image's entrypoint; the image's own command is left away, too. Repeat it for its first arguments;
-    /// empty: the image's entrypoint is left away
+    /// The program, in place of the image's entrypoint; the image's command is then ignored, too. Repeat the flag for the first arguments.
+    /// An empty value only removes the image's entrypoint
     #[arg(long, value_name = "WORD")]
     entrypoint: Vec<String>,
-    /// Folder to begin in, in place of the image's
+    /// The working directory, in place of the image's
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
     /// The signal by which a task is asked to end, like SIGINT, in place of the image's
     #[arg(long, value_name = "SIGNAL", value_parser = value::stop_signal)]
     stop_signal: Option<u32>,
-    /// Process 1 is one of ours, which reaps ended processes and passes signals on
+    /// Runs an init as process 1, which reaps ended processes and forwards signals
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     init: Option<bool>,
     /// A resource limit, like nofile=1024:2048 or memlock=-1; at most what the node's launcher has
@@ -352,7 +352,7 @@ struct Process {
     /// A capability of root in the sandbox 'baseline' besides the usual ones, like NET_RAW
     #[arg(long, value_name = "CAPABILITY", value_parser = value::capability)]
     cap_add: Vec<String>,
-    /// One of the usual ones that it does not need, or ALL
+    /// Drops one of the usual capabilities of the sandbox 'baseline', or ALL
     #[arg(long, value_name = "CAPABILITY", value_parser = value::capability)]
     cap_drop: Vec<String>,
 }

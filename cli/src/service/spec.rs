@@ -24,32 +24,32 @@ use crate::secret::name;
 /// Flags of `service create`.
 #[derive(Debug, Args)]
 pub(crate) struct Create {
-    /// The image. One that 'bulkhead image ls' does not have is pulled from its registry
+    /// The image to run. It is pulled from its registry unless 'bulkhead image ls' lists it
     #[arg(value_parser = image_name)]
     image: String,
     /// Its name
     #[arg(long, value_parser = name)]
     name: String,
-    /// How many of it run
+    /// How many replicas run
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(..=i64::from(limits::REPLICAS)))]
     replicas: u32,
-    /// NAME=value in each task
+    /// Sets an environment variable in each task
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = variable)]
     env: Vec<String>,
     /// A file of NAME=value lines; --env wins over it
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
-    /// A secret, as the file /run/secrets/NAME, or elsewhere with ',target=/PATH', and ',uid=33,gid=33,mode=0440' if its user is not to have it
-    /// alone. With ',tls=443' it is a certificate with its key (PEM) instead, with which TLS ends at the published port 443: the program hears
-    /// plain text, and never has the key
+    /// Gives the tasks a secret as the file /run/secrets/NAME. ',target=/PATH' chooses another path, and ',uid=33,gid=33,mode=0440' another owner
+    /// and mode. With ',tls=443' the secret is a certificate with its key (PEM), with which the cluster terminates TLS at the published port 443:
+    /// the program receives plain text, and never sees the key
     #[arg(long, value_name = "NAME[,target=PATH][,tls=PORT]", value_parser = given::secret)]
     secret: Vec<SecretReference>,
-    /// A config, as the file /NAME, or elsewhere with ',target=/PATH'
+    /// Gives the tasks a config as the file /NAME. ',target=/PATH' chooses another path
     #[arg(long, value_name = "NAME[,target=PATH]", value_parser = given::config)]
     config: Vec<ConfigReference>,
-    /// Opens this port on every worker, and leads it to this port of the replicas, wherever they run: 80:8080, 53:53/udp,
+    /// Opens a port on every worker, and forwards it to a port of the replicas, wherever they run: 80:8080, 53:53/udp,
     /// 6000-6002:5000-5002, or 127.0.0.1:8080:80 for programs of the worker alone. With published=PORT,target=TASK_PORT,mode=host
-    /// only workers that run a replica open it, for their own
+    /// only workers that run a replica open it, and forward to that replica
     #[arg(short, long, value_name = "PORT:TASK_PORT", value_parser = flag(field::published_ports))]
     publish: Vec<value::Ports>,
     /// Services that its programs call, by name: 'api' on any port, 'db:5432' on this one, 'database=db:5432' by another name,
@@ -67,18 +67,18 @@ pub(crate) struct Create {
     /// services, tasks, nodes and networks. For reverse proxies and monitoring
     #[arg(long)]
     cluster_api: bool,
-    /// Places outside of the cluster that its programs may call: api.example.com:443, '*.debian.org:443', 10.1.2.0/24:5432, or 'any'.
-    /// They can call no other
+    /// Hosts outside of the cluster that its programs may call: api.example.com:443, '*.debian.org:443', 10.1.2.0/24:5432, or 'any'.
+    /// All others are refused
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = value::egress)]
     egress: Vec<Egress>,
-    /// What a node must meet: node.labels.zone==eu, !=, 'node.labels.zone in eu,us', 'node.labels.ssd exists', node.labels.cores>=8
+    /// A placement constraint that a node must meet: node.labels.zone==eu, !=, 'node.labels.zone in eu,us', 'node.labels.ssd exists', node.labels.cores>=8
     #[arg(long, value_name = "KEY==VALUE", value_parser = flag(field::constraint))]
     constraint: Vec<Constraint>,
-    /// A network to be in, as 'bulkhead network ls' shows them: its services may call each other. With ',alias=NAME' they have another name for
-    /// this one, too
+    /// Joins a network that 'bulkhead network ls' lists; its services may call each other. ',alias=NAME' gives this service a further
+    /// name in it
     #[arg(long, value_name = "NAME[,alias=NAME]", value_parser = value::network)]
     network: Vec<NetworkMember>,
-    /// Whether there are so many replicas as --replicas says, or one on each node. A job is done when it ends well
+    /// 'replicated' runs as many replicas as --replicas says, 'global' one on each node. A job is not started again once it has succeeded
     #[arg(long, value_name = "replicated|global|job|global-job", value_parser = mode)]
     mode: Option<Mode>,
     /// A label, key=value
@@ -86,7 +86,7 @@ pub(crate) struct Create {
     label: Vec<Label>,
     #[command(flatten)]
     settings: Settings,
-    /// A volume, which outlives its tasks: NAME:/path, or NAME:/path:ro to only read it. It is made where there is none; with
+    /// A volume, which outlives its tasks: NAME:/path, or NAME:/path:ro to only read it. It is created if it does not exist; with
     /// {{.Task.Slot}} in its name each replica has its own. /srv/media:/media is a folder of the host, which needs an offer of
     /// the host and a grant ('bulkhead grant --help')
     #[arg(short, long, value_name = "NAME:/PATH", value_parser = flag(mount::volume))]
@@ -104,7 +104,7 @@ pub(crate) struct Create {
     tmpfs: Vec<Mount>,
     #[command(flatten)]
     pub(super) waiting: Waiting,
-    /// What runs in place of the image's entrypoint and command; options alone, like -c fast=on, are for its entrypoint
+    /// The command to run in place of the image's entrypoint and command. If it begins with an option, like -c fast=on, it is passed to the entrypoint
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
@@ -115,7 +115,7 @@ pub(crate) struct Changes {
     /// Another image
     #[arg(long, value_parser = image_name)]
     pub(super) image: Option<String>,
-    /// How many of it run
+    /// How many replicas run
     #[arg(long, value_parser = clap::value_parser!(u32).range(..=i64::from(limits::REPLICAS)))]
     replicas: Option<u32>,
     /// Sets NAME=value
@@ -160,7 +160,7 @@ pub(crate) struct Changes {
     /// Adds a writable folder in memory, in place of the one at that path
     #[arg(long, value_name = "PATH", value_parser = flag(mount::tmpfs))]
     tmpfs_add: Vec<Mount>,
-    /// Removes the one at this path
+    /// Removes the tmpfs mount at this path
     #[arg(long, value_name = "PATH")]
     tmpfs_rm: Vec<String>,
     /// Puts it into a network, as --network of 'service create'. Its tasks run on
@@ -169,12 +169,12 @@ pub(crate) struct Changes {
     /// Takes it out of a network
     #[arg(long, value_name = "NAME")]
     network_rm: Vec<String>,
-    /// Replaces the tasks also where nothing else changes
+    /// Replaces the tasks even if nothing else changes
     #[arg(long)]
     force: bool,
     #[command(flatten)]
     settings: Settings,
-    /// Publishes a port as --publish of 'service create' does, in place of what that port of the workers led to
+    /// Publishes a port as --publish of 'service create' does, and replaces what that port of the workers was forwarded to
     #[arg(long, value_name = "PORT:TASK_PORT", value_parser = flag(field::published_ports))]
     publish_add: Vec<value::Ports>,
     /// No longer publishes this port of the workers, like 80 or 53/udp
@@ -183,14 +183,14 @@ pub(crate) struct Changes {
     /// Lets its programs call a service, as --calls of 'service create' does
     #[arg(long, value_name = "[ALIAS=]SERVICE[:PORT]", value_delimiter = ',', value_parser = value::call)]
     calls_add: Vec<Call>,
-    /// It no longer calls this service, or this port of it
+    /// Takes a service, or one port of it, off --calls
     #[arg(long, value_name = "[ALIAS=]SERVICE[:PORT]", value_delimiter = ',')]
     calls_rm: Vec<String>,
     /// Lets a service call this one. Its tasks run on
     #[arg(long, value_name = "SERVICE", value_delimiter = ',', value_parser = field::member_name)]
     allow_from_add: Vec<String>,
-    /// Takes a service off --allow-from, and ends its connections. If a permission of the policy names it, it can still send what
-    /// that lets
+    /// Takes a service off --allow-from, and ends its connections. If a permission of the policy names that service, it can still send
+    /// the requests that the permission allows
     #[arg(long, value_name = "SERVICE", value_delimiter = ',')]
     allow_from_rm: Vec<String>,
     /// Whether its programs get certificates of their own, as with --workload-api of 'service create'
@@ -202,7 +202,7 @@ pub(crate) struct Changes {
     /// Lets its programs call a place outside of the cluster
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = value::egress)]
     egress_add: Vec<Egress>,
-    /// They may no longer call this place
+    /// Takes a host off --egress
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = value::egress)]
     egress_rm: Vec<Egress>,
 }

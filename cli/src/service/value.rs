@@ -69,7 +69,7 @@ pub(super) fn health_command(text: &str) -> Result<Command, String> {
         return serde_json::from_str(text).map_err(|_| "write a list like [\"/app\", \"check\"]".into());
     }
     match text.trim() {
-        "" => Err("name a command; --no-healthcheck asks nothing".into()),
+        "" => Err("name a command; --no-healthcheck turns the check off".into()),
         _ => Ok(by_shell(text)),
     }
 }

@@ -1,4 +1,4 @@
-//! Variables of a service: from files, with passwords found among them.
+//! Reads the environment variables of a service, also from files, and warns of those that look like passwords.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +46,7 @@ fn read(it: &mut Reader<'_>, place: &Place, file: &File) -> Vec<Pair> {
         Ok(text) => variables::read_file(&text, it.variables, &whole, &mut it.findings),
         Err(_) if !file.required || file.path.is_empty() => Vec::new(),
         Err(why) => {
-            let help = "correct the path, which goes out from this file's folder";
+            let help = "correct the path, which is relative to this file's folder";
             it.add(Kind::Unreadable, place, format!("{}: {why}", file.path), help);
             Vec::new()
         }
@@ -115,7 +115,7 @@ pub(super) fn finish(it: &mut Reader<'_>, written: Vec<Pair>, service: &str) -> 
 
 fn warn_of_password(it: &mut Reader<'_>, place: &Place, name: &str, service: &str) {
     let secret = format!("{service}-{}", name.to_lowercase().replace('_', "-"));
-    let what = format!("{name} looks like a password, and everybody can read it who may look at the service");
+    let what = format!("{name} looks like a password, and everybody who may inspect the service can read it");
     let help = format!(
         "printf %s VALUE | bulkhead secret create {secret} -   then write   secrets: [{secret}]   and   {name}_FILE: /run/secrets/{secret}   \
          if the program reads that"

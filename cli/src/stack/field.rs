@@ -1,4 +1,4 @@
-//! Values that a spec has as a stack file says them: how each kind of them is read, and written again.
+//! The kinds of plain values in a stack file, and how each is read into a spec and exported from one.
 
 use bulkhead_proto::limits;
 use serde_json::{Value, json};

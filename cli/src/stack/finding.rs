@@ -1,4 +1,4 @@
-//! What a stack file has that is wrong, not allowed, or worth a word: each with its place, and all in one answer.
+//! Findings are the errors, refusals and warnings of a stack file. Each has its place in the file, and all are reported together.
 
 use bulkhead_proto::text::printable;
 use serde::{Serialize, Serializer};

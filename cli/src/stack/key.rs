@@ -277,7 +277,7 @@ impl<'a> Reader<'a> {
         let near = near.filter(|(distance, it)| *distance <= 1 + it.len() / 4);
         let help = match near {
             Some((_, near)) => format!("did you mean {near}?"),
-            None => "correct or remove it; what begins with 'x-' is for yourself".to_owned(),
+            None => "correct or remove it; keys of your own begin with 'x-'".to_owned(),
         };
         let what = format!("there is no key '{name}' here");
         self.add(Kind::UnknownKey, place, what, help);
@@ -291,7 +291,7 @@ impl<'a> Reader<'a> {
             Value::List(_) => "a list",
             Value::Map(_) => "a map",
         };
-        let what = format!("{due} is due here, and this is {is}");
+        let what = format!("{due} is expected here, but this is {is}");
         self.add(Kind::WrongType, &node.place, what, help);
     }
 
@@ -401,7 +401,7 @@ impl<'a> Reader<'a> {
         let words = shlex::split(&text);
         if words.is_none() {
             let help = "close the quote, or write a list: [\"program\", \"argument\"]";
-            self.bad(&node.place, "a quote in it is never closed", help);
+            self.bad(&node.place, "a quote in the command is never closed", help);
         }
         words
     }

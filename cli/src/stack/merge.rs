@@ -1,4 +1,4 @@
-//! How one part of a stack file goes over another: several files, `extends`, and `include`.
+//! Merges one part of a stack file into another, for override files, `extends` and `include`.
 
 use std::rc::Rc;
 

@@ -1,4 +1,4 @@
-//! What a stack file says, with nothing left to look up: as `bulkhead stack config` prints it.
+//! A stack file after merging and with its variables filled in, as `bulkhead stack config` prints it.
 //!
 //! Times are in milliseconds, sizes in bytes. What the file does not say is left out, and is the cluster's default then.
 

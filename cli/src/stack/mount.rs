@@ -1,4 +1,4 @@
-//! What tasks have in their tree of files: volumes, files beside the stack file, configs, secrets, and what only a grant gives.
+//! Reads what a service mounts: volumes, tmpfs, files beside the stack file, configs, secrets, and folders of the host.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -65,10 +65,12 @@ pub(super) fn volumes(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
         match wanted {
             Err(what) => it.bad(place, what, VOLUME),
             Ok(wanted) if wanted.target.starts_with('/') => wanted.mount(it, place, to),
-            Ok(wanted) if wanted.target.is_empty() => {
-                it.bad(place, "it does not say where it is in the tasks", VOLUME)
-            }
-            Ok(wanted) => it.bad(place, format!("'{}' is no path from '/'", wanted.target), VOLUME),
+            Ok(wanted) if wanted.target.is_empty() => it.bad(place, "the mount has no target path", VOLUME),
+            Ok(wanted) => it.bad(
+                place,
+                format!("'{}' is not an absolute path", wanted.target),
+                VOLUME,
+            ),
         }
     }
 }
@@ -159,7 +161,7 @@ impl Wanted {
             return json!({ "kind": "host", "source": source, "target": target, "read_only": read_only });
         };
         if !read_only {
-            let what = "each task writes into a copy of its own, which goes with it";
+            let what = "each task writes into a copy of its own, which is lost when the task ends";
             let help = "add :ro if it only reads, or use a volume for what is to stay";
             it.add(Kind::WritableCopy, place, what, help);
         }
@@ -196,7 +198,7 @@ fn refuse(it: &mut Reader<'_>, place: &Place, source: &str, read_only: bool) {
 
 /// The engine's socket is asked for.
 pub(super) fn docker_socket(it: &mut Reader<'_>, place: &Place) {
-    let what = "who reaches the engine's socket is root of its host, also where it is mounted read-only";
+    let what = "whoever can use the engine's socket is root of its host, also where it is mounted read-only";
     let help = "a program that looks at the cluster, as reverse proxies do, needs x-cluster-api: true in place of it, and tcp://cluster.internal:2375 for the socket";
     it.add(Kind::DockerSocket, place, what, help);
 }
@@ -245,7 +247,7 @@ pub(super) fn tmpfs(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
                 wanted.mount(it, &place, to);
             }
             _ => {
-                let what = format!("'{text}' is no folder in memory");
+                let what = format!("'{text}' is not a valid tmpfs mount");
                 it.bad(&place, what, "write /path, or /path:size=64m");
             }
         }
@@ -311,7 +313,11 @@ fn files(it: &mut Reader<'_>, node: &Node, to: &mut Draft, undefined: Kind, fold
             file = it.item(item, FILE, file);
         }
         if file.source.is_empty() {
-            it.bad(&item.place, "it does not say which one", "write source: NAME");
+            it.bad(
+                &item.place,
+                "the entry does not name its source",
+                "write source: NAME",
+            );
             continue;
         }
         if file.target.is_empty() {

@@ -45,7 +45,7 @@ pub(super) fn read(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
             continue;
         };
         if ports.iter().any(|it| it.at().is_some_and(|at| at.is_loopback())) {
-            let what = "only programs on a node itself reach this port, there where it runs";
+            let what = "this port is on a loopback address, so only programs on the node itself can reach it";
             let help = "other services need no published port: they call it by its name";
             it.add(Kind::LoopbackPort, &item.place, what, help);
         }

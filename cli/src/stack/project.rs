@@ -1,4 +1,5 @@
-//! From stack files to an application: files over each other, `include`, `extends`, profiles, and whether everything that is named is there.
+//! Turns stack files into an application: it merges override files, follows `include` and `extends`, applies profiles, and checks that every
+//! name is defined.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -30,10 +31,10 @@ pub(crate) struct Options {
         value_name = "FILE"
     )]
     pub(crate) files: Vec<PathBuf>,
-    /// Variables for it, in place of the file .env beside it; those of the shell win
+    /// A file of variables to use in place of the .env beside the stack file; variables of the shell take precedence
     #[arg(long = "env-file", value_name = "FILE")]
     pub(crate) env_files: Vec<PathBuf>,
-    /// Services of this profile are there, too; '*' for all
+    /// Includes the services of this profile; '*' includes all
     #[arg(long = "profile", value_name = "PROFILE")]
     pub(crate) profiles: Vec<String>,
     /// The shell's variables.
@@ -245,7 +246,7 @@ impl Files<'_> {
             return None;
         }
         let Some(name) = extends.get("service").unwrap_or(extends).text() else {
-            let what = "the name of a service is due here";
+            let what = "the name of a service is expected here";
             it.add(Kind::WrongType, place, what, "write service: NAME");
             return None;
         };
@@ -367,7 +368,7 @@ fn check_image(it: &mut Reader<'_>, service: &Service, node: &Node) {
     }
     let last = image.rsplit('/').next().unwrap_or_default();
     if !image.contains('@') && (!last.contains(':') || last.ends_with(":latest")) {
-        let what = format!("{image} is another image tomorrow");
+        let what = format!("{image} has no fixed version, so it may be another image tomorrow");
         it.add(Kind::Latest, written, what, "name a version, like :1.2");
     }
 }

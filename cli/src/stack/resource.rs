@@ -1,4 +1,4 @@
-//! What stands beside the services in a stack file: networks, volumes, configs and secrets.
+//! Reads the top-level networks, volumes, configs and secrets of a stack file.
 
 use super::field::Field::{Text, Truth};
 use super::finding::Kind;
@@ -86,7 +86,7 @@ fn file(it: &mut Reader<'_>, node: &Node, to: &mut Resource) {
     let whole = node.place.source.folder.join(&path);
     if let Err(error) = std::fs::File::open(&whole) {
         let what = format!("{path}: {error}");
-        let help = "correct the path, which goes out from this file's folder";
+        let help = "correct the path, which is relative to this file's folder";
         it.add(Kind::Unreadable, &node.place, what, help);
     }
     // From the stack file's folder, where another one includes this file.

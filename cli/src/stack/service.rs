@@ -218,7 +218,7 @@ pub(super) const HEALTH: &[Key<HealthCheck>] = &[
             ["CMD-SHELL", ..] => to.command = value::by_shell(&test[1..].join(" ")),
             _ => {
                 let help = "begin it with CMD, CMD-SHELL or NONE";
-                return it.bad(&node.place, "the list does not say how to run it", help);
+                return it.bad(&node.place, "the list does not say how to run the test", help);
             }
         }
         it.show("test", test);
@@ -326,7 +326,7 @@ fn security(it: &mut Reader<'_>, node: &Node, _: &mut Draft) {
 fn host_namespace(it: &mut Reader<'_>, node: &Node, _: &mut Draft) {
     let Some(text) = it.text(node) else { return };
     if text == "host" || text.contains(':') {
-        let what = format!("with '{text}' the task would see what is not its own");
+        let what = format!("with '{text}' the task would share a namespace with its host or another service");
         let help = "leave it out; figures of nodes are better had by 'bulkhead node inspect'";
         it.add(Kind::HostNamespace, &node.place, what, help);
     }
@@ -364,7 +364,7 @@ fn network_mode(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
             to.spec.host_network = true;
         }
         other if other.starts_with("service:") || other.starts_with("container:") => {
-            let what = "two services cannot be one to their callers";
+            let what = "services cannot share a network namespace here";
             let help = "give both services one network: they find each other by their names";
             it.add(Kind::SharedNetwork, &node.place, what, help);
         }

@@ -1,5 +1,5 @@
-//! From the services of a stack file to their specs in the cluster: what depends on the stack's name, on its networks and volumes, and on the
-//! other services. What the cluster does otherwise than the file asks for is said.
+//! From the services of a stack file to their specs in the cluster: this adds what depends on the stack's name, on its networks and volumes, and on the
+//! other services. Where the cluster deviates from the file, it adds a note.
 
 use bulkhead_proto::selector;
 use bulkhead_proto::wire::{DependencyState, RestartCondition, ServiceSpec, TmpfsMount};

@@ -40,7 +40,12 @@ impl Gap {
                 let help = format!("write {name}=VALUE into .env, or set it in the shell");
                 findings.add(Kind::RequiredVariable, place, what, help);
             }
-            Gap::Malformed => findings.add(Kind::BadVariable, place, "a '$' begins no variable", literally),
+            Gap::Malformed => findings.add(
+                Kind::BadVariable,
+                place,
+                "a '$' is not followed by a valid variable",
+                literally,
+            ),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `stack`: what can be done with applications, and what each answers.
+//! The commands of `bulkhead stack`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -36,7 +36,7 @@ const FILES: &[&str] = &[
 /// What can be done with stacks.
 #[derive(Debug, Subcommand)]
 pub(crate) enum StackVerb {
-    /// Makes an application what its stack file says, all of it at once, and waits until it runs
+    /// Creates or updates all services of a stack file in one step, and waits until they run
     #[command(visible_alias = "up")]
     Deploy {
         #[command(flatten)]
@@ -44,11 +44,11 @@ pub(crate) enum StackVerb {
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Shows what 'deploy' would change and where it would run, and changes nothing; the exit code is 11 where there is something, and 7 where no
-    /// node can take it
+    /// Shows what 'deploy' would change and where it would run, and changes nothing; the exit code is 11 if something would change, and 7 if no
+    /// node can take a service
     #[command(visible_alias = "diff")]
     Plan(Wanted),
-    /// Prints a stack file as the cluster reads it, with all that is wrong, not allowed or worth a word
+    /// Prints a stack file as the cluster reads it, with all errors, refusals and warnings
     Config(Options),
     /// Says what is wrong with a stack file, without a cluster
     Validate(Options),
@@ -72,7 +72,7 @@ pub(crate) enum StackVerb {
         #[command(flatten)]
         filters: Filters,
     },
-    /// Prints a stack that runs as a stack file again
+    /// Prints a running stack as a stack file
     Export {
         /// Its name
         stack: String,
@@ -128,7 +128,7 @@ pub(crate) async fn run(verb: StackVerb, app: &mut App<'_>) -> Result<Exit, Refu
             stack.name = "stack".to_owned();
             stack.make_specs(app)?;
             if stack.application.refused.iter().any(|it| it.is_grantable) {
-                app.say("it runs where the cluster grants it what it asks for of its hosts");
+                app.say("the stack needs grants for the folders, devices or networks of hosts that it uses");
             }
         }
         StackVerb::Ls { filters } => ls(app, &filters).await?,
@@ -200,7 +200,7 @@ async fn plan(app: &mut App<'_>, wanted: &Wanted) -> Result<Exit, Refusal> {
     }
     let mut placements = answer.changes.iter().filter_map(|it| it.placement.as_ref());
     if placements.any(|it| !it.ever) {
-        app.say("what no node can take would be deployed all the same, and wait");
+        app.say("a service that no node can take would still be deployed, and wait for a node");
         return Ok(Exit::Unplaceable);
     }
     if answer.changes.iter().all(|it| it.stays) {
@@ -481,7 +481,9 @@ fn details(change: &StackChange) -> Vec<String> {
     }));
     for name in new.networks.iter().map(|it| &it.name) {
         if !old.networks.iter().any(|it| it.name == *name) {
-            details.push(format!("may call the services of network {name}, and they it"));
+            details.push(format!(
+                "may call the services of network {name}, and be called by them"
+            ));
         }
     }
     details

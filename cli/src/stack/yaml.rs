@@ -293,9 +293,9 @@ impl<'a> Loader<'a> {
             Event::MappingStart(_, anchor, tag) => (self.map(&place, depth)?, anchor, tag),
             Event::Alias(anchor) => match self.anchors.get(&anchor) {
                 Some(value) => (value.clone(), 0, None),
-                None => return stop(&place, "it refers to what it is part of"),
+                None => return stop(&place, "the alias refers to an anchor that contains it"),
             },
-            _ => return stop(&place, "a value is due here"),
+            _ => return stop(&place, "a value is expected here"),
         };
         if anchor > 0 {
             self.anchors.insert(anchor, value.clone());
@@ -336,7 +336,7 @@ impl<'a> Loader<'a> {
                 _ if keys.insert(key.clone()) => entries.push((key, node)),
                 _ => {
                     let what = format!("'{key}' stands here for the second time");
-                    let help = "put both under one key: of two, a reader of YAML forgets one";
+                    let help = "merge both under one key, since YAML keeps only one of them";
                     self.findings.add(Kind::DuplicateKey, &node.place, what, help);
                 }
             }

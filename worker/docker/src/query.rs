@@ -1,4 +1,4 @@
-//! What a request asks for beside its path: `filters` as Docker has them, and plain options.
+//! The query of a request: Docker's `filters`, and plain options.
 
 use std::collections::BTreeMap;
 
