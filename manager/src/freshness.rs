@@ -9,7 +9,7 @@ mod clocks;
 mod follow;
 mod keep;
 
-pub use clocks::{Clocks, Judgement, is_off};
+pub use clocks::{Clocks, is_off};
 pub use follow::Fresh;
 pub(crate) use keep::keep;
 

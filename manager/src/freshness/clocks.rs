@@ -55,6 +55,10 @@ impl Heard {
         self.at = now;
     }
 
+    fn counts(&self, now: Duration) -> bool {
+        now.saturating_sub(self.at) < HEARD
+    }
+
     fn newest(&self) -> i64 {
         self.ahead_ms.back().copied().unwrap_or_default()
     }
@@ -82,19 +86,14 @@ pub fn is_off(ahead_ms: i64) -> bool {
 impl Clocks {
     /// A manager asked, and its clock was so far ahead of this one. `all` are the managers there are, this one included.
     pub fn manager(&self, node: NodeId, ahead_ms: i64, all: BTreeSet<NodeId>, now: Duration) -> Judgement {
-        let mut inner = self.lock();
-        inner.forget(now);
+        let mut inner = self.at(now);
         if inner.managers.is_empty() {
             inner.listening_since = now;
         }
         inner.all = all;
         inner.managers.entry(node).or_default().add(ahead_ms, now);
         let median = inner.median_from(0);
-        let lately = inner.handed_over.is_some_and(|at| now.saturating_sub(at) < PAUSE);
-        let hand_over = (is_off(median) && !lately).then_some(median);
-        if hand_over.is_some() {
-            inner.handed_over = Some(now);
-        }
+        let hand_over = (is_off(median) && is_time_again(&mut inner.handed_over, now)).then_some(median);
         Judgement {
             asker_ahead_ms: inner.judge(ahead_ms, now),
             hand_over,
@@ -108,45 +107,37 @@ impl Clocks {
 
     /// How far this manager's own clock is ahead of the median, as it knows while it leads; 0 where it cannot say.
     pub fn own_ahead_ms(&self, now: Duration) -> i64 {
-        let mut inner = self.lock();
-        inner.forget(now);
-        inner.median_from(0).saturating_neg()
+        self.at(now).median_from(0).saturating_neg()
     }
 
     /// How far a clock is ahead of the median that is so far ahead of this one; none while that cannot be known yet.
     pub fn ahead_of_median_ms(&self, ahead_ms: i64, now: Duration) -> Option<i64> {
-        let mut inner = self.lock();
-        inner.forget(now);
-        inner.judge(ahead_ms, now)
+        self.at(now).judge(ahead_ms, now)
     }
 
     /// Whether a wrong clock is to be complained of now: not each time that it is noticed.
     pub fn complains(&self, now: Duration) -> bool {
-        let mut inner = self.lock();
-        let lately = inner.complained.is_some_and(|at| now.saturating_sub(at) < PAUSE);
-        if !lately {
-            inner.complained = Some(now);
-        }
-        !lately
+        is_time_again(&mut self.lock().complained, now)
     }
 
     /// How far each clock is ahead that was heard of lately: a manager's of the median of all, or of this one where there
     /// is none; a worker's of this one.
     pub fn readings(&self, own: NodeId, now: Duration) -> BTreeMap<NodeId, i64> {
-        let mut inner = self.lock();
-        inner.forget(now);
+        let mut inner = self.at(now);
         let median = inner.median_from(0);
-        let managers: BTreeMap<NodeId, i64> = inner
-            .managers
-            .iter()
-            .map(|(node, heard)| (*node, heard.best().saturating_sub(median)))
-            .collect();
-        let own = (!managers.is_empty()).then_some((own, median.saturating_neg()));
-        inner
-            .workers
-            .retain(|_, heard| now.saturating_sub(heard.at) < HEARD);
+        let own = (!inner.managers.is_empty()).then_some((own, median.saturating_neg()));
+        inner.workers.retain(|_, heard| heard.counts(now));
         let workers = inner.workers.iter().map(|(node, heard)| (*node, heard.best()));
+        let managers = inner.managers.iter();
+        let managers = managers.map(|(node, heard)| (*node, heard.best().saturating_sub(median)));
         workers.chain(managers).chain(own).collect()
+    }
+
+    /// What is known now: managers that fell silent are forgotten.
+    fn at(&self, now: Duration) -> MutexGuard<'_, Inner> {
+        let mut inner = self.lock();
+        inner.managers.retain(|_, heard| heard.counts(now));
+        inner
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -154,12 +145,16 @@ impl Clocks {
     }
 }
 
-impl Inner {
-    fn forget(&mut self, now: Duration) {
-        self.managers
-            .retain(|_, heard| now.saturating_sub(heard.at) < HEARD);
+/// Whether what was done `last` may be done again now; if so, now is its last time.
+fn is_time_again(last: &mut Option<Duration>, now: Duration) -> bool {
+    let is_time = last.is_none_or(|at| now.saturating_sub(at) >= PAUSE);
+    if is_time {
+        *last = Some(now);
     }
+    is_time
+}
 
+impl Inner {
     /// How far each manager's clock that is known is ahead of one that is itself so far ahead of this manager's.
     fn known_from(&self, ahead_ms: i64) -> Vec<i64> {
         let heard = self.managers.iter().filter(|(node, _)| self.all.contains(node));

@@ -1,10 +1,10 @@
 //! The loop that keeps a replica fresh, and the handle by which the rest of a manager asks.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bulkhead_identity::seam::Clock;
-use bulkhead_proto::wire::ReadIndexRequest;
+use bulkhead_proto::wire::{ReadIndexRequest, ReadIndexResponse};
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::Replica;
 use tokio::sync::Notify;
@@ -52,33 +52,24 @@ impl Fresh {
 
     /// Whether the replica may decide now.
     pub fn is_fresh(&self) -> bool {
-        self.ask_state(Freshness::is_fresh)
+        self.state().is_fresh(self.clock.monotonic())
     }
 
     /// For how long no quorum was heard that this replica has caught up with; for ever before the first was.
     pub(crate) fn out_of_touch(&self) -> Duration {
-        self.ask_state(|state, now| {
-            let until = state.fresh_until();
-            until.map_or(Duration::MAX, |until| now.saturating_sub(until))
-        })
+        let (now, until) = (self.clock.monotonic(), self.state().fresh_until());
+        until.map_or(Duration::MAX, |until| now.saturating_sub(until))
     }
 
     /// For how long freshness has been over; zero while it lasts, and the age of the program before it ever began.
     pub(crate) fn stale_for(&self) -> Duration {
-        self.ask_state(|state, now| now.saturating_sub(state.fresh_until().unwrap_or_default()))
+        self.out_of_touch().min(self.clock.monotonic())
     }
 
     /// How long the cluster decided nothing that this manager heard of, before a moment ago or until now; for ever where it
     /// has just begun to hear.
     pub(crate) fn silence(&self) -> Duration {
-        self.ask_state(Freshness::silence)
-    }
-
-    fn ask_state<T>(&self, ask: impl FnOnce(&Freshness, Duration) -> T) -> T {
-        let now = self.clock.monotonic();
-        let mut state = self.lock();
-        state.applied(self.replica.index());
-        ask(&state, now)
+        self.state().silence(self.clock.monotonic())
     }
 
     /// Whether this manager leads with a clock that is off the others': then it judges no expiry while it hands over.
@@ -95,7 +86,7 @@ impl Fresh {
     /// before the call. `false` where nobody could say in time.
     pub(crate) async fn catch_up(&self, peers: &Peers) -> bool {
         let asked = async {
-            let (index, _) = self.read_index(peers).await?;
+            let index = self.read_index(peers).await?.index;
             self.replica.wait_applied(index).await;
             Some(())
         };
@@ -136,49 +127,40 @@ impl Fresh {
 
     async fn ask(&self, peers: &Peers) {
         let sent_at = self.clock.monotonic();
-        if let Ok(Some((index, ahead_ms))) = timeout(ANSWER_WAIT, self.read_index(peers)).await {
-            if is_off(ahead_ms) {
-                // It decides nothing until its clock is right: what is expired would be good here, or the other way round.
-                if self.clocks.complains(sent_at) {
-                    tracing::error!(
-                        ahead_ms,
-                        "this manager's clock is off the others': it serves nobody; set its clock"
-                    );
-                }
-                return;
-            }
-            self.answered(sent_at, index);
+        let Ok(Some(answer)) = timeout(ANSWER_WAIT, self.read_index(peers)).await else {
+            return;
+        };
+        // It decides nothing until its clock is right: what is expired would be good here, or the other way round.
+        if !is_off(answer.ahead_ms) {
+            self.state().answered(sent_at, answer.index);
+        } else if self.clocks.complains(sent_at) {
+            tracing::error!(
+                ahead_ms = answer.ahead_ms,
+                "this manager's clock is off the others': it serves nobody; set its clock"
+            );
         }
-    }
-
-    /// The leader answered a question that was sent at this time, by this manager's monotonic clock, with this read index.
-    pub fn answered(&self, sent_at: Duration, index: u64) {
-        let mut state = self.lock();
-        state.answered(sent_at, index);
-        state.applied(self.replica.index());
     }
 
     /// The index that a read must have applied, and how far a follower's clock is ahead of the managers' median. A leader
     /// hands over, and answers the others until one of them leads: a cluster that stops would help nobody.
-    async fn read_index(&self, peers: &Peers) -> Option<(u64, i64)> {
+    async fn read_index(&self, peers: &Peers) -> Option<ReadIndexResponse> {
         let leader = self.replica.leadership().borrow().leader?;
         if leader == self.replica.member() {
             let index = self.replica.read_index().await.ok()?;
-            return Some((index, 0));
+            return Some(ReadIndexResponse { index, ahead_ms: 0 });
         }
         let now = self.clock.now_ms();
-        match peers.client(leader)?.read_index(ReadIndexRequest { now }).await {
-            Ok(answer) => Some((answer.get_ref().index, answer.get_ref().ahead_ms)),
-            Err(status) => {
-                if refusal::code(&status) == Some(Code::NotReady) {
-                    self.dropped.notify_one();
-                }
-                None
-            }
+        let answer = peers.client(leader)?.read_index(ReadIndexRequest { now }).await;
+        if answer.as_ref().err().and_then(refusal::code) == Some(Code::NotReady) {
+            self.dropped.notify_one();
         }
+        Some(answer.ok()?.into_inner())
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Freshness> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    /// What is known of this replica's age, with all that it has applied by now.
+    fn state(&self) -> MutexGuard<'_, Freshness> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.applied(self.replica.index());
+        state
     }
 }
