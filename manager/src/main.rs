@@ -1,10 +1,10 @@
 //! `bulkhead-manager`: one manager of a cluster.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use bulkhead_identity::log::{self, LeftOut};
+use bulkhead_identity::log;
 use bulkhead_identity::process::{self, Program};
 use bulkhead_identity::store::own_folder;
 use bulkhead_manager::program::{self, Config, Join};
@@ -65,31 +65,31 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let filter = EnvFilter::try_new(&arguments.log).unwrap_or_else(|_| EnvFilter::new("info,openraft=warn"));
     let left_out = log::start(filter);
-    let started = process::harden()
-        .map_err(anyhow::Error::from)
-        .and_then(|()| {
-            let place = || format!("the data folder {} cannot be used", arguments.data.display());
-            own_folder(&arguments.data).with_context(place)
-        })
-        .and_then(|()| Ok(process::confine(Program::Manager)?))
-        .and_then(|()| Ok(tokio::runtime::Builder::new_multi_thread().enable_all().build()?));
-    let runtime = match started {
+    let runtime = match confine(&arguments.data) {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!(
-                "bulkhead-manager: cannot start: {}",
-                printable(&format!("{error:#}"))
-            );
+            eprintln!("bulkhead-manager: cannot start: {}", printable(&chain(&*error)));
             return ExitCode::FAILURE;
         }
     };
-    match runtime.block_on(run(arguments, left_out)) {
+    let stop = CancellationToken::new();
+    runtime.spawn(left_out.tell());
+    runtime.spawn(stop_at_signal(stop.clone()));
+    match runtime.block_on(program::run(config(arguments), stop)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("bulkhead-manager: {}", printable(&chain(&error)));
             ExitCode::from(error.exit_code())
         }
     }
+}
+
+/// Gives up every privilege, and only then starts threads.
+fn confine(data: &Path) -> anyhow::Result<tokio::runtime::Runtime> {
+    process::harden()?;
+    own_folder(data).with_context(|| format!("the data folder {} cannot be used", data.display()))?;
+    process::confine(Program::Manager)?;
+    Ok(tokio::runtime::Builder::new_multi_thread().enable_all().build()?)
 }
 
 /// The unlock key that systemd hands over (systemd.exec(5), `LoadCredential=`).
@@ -99,25 +99,18 @@ fn credential() -> Option<PathBuf> {
     path.exists().then_some(path)
 }
 
-async fn run(arguments: Arguments, left_out: LeftOut) -> Result<(), program::ProgramError> {
-    let telling = tokio::spawn(left_out.tell());
-    let stop = CancellationToken::new();
-    let asked = stop.clone();
-    let signals = tokio::spawn(async move {
-        let (Ok(mut term), Ok(mut interrupt)) =
-            (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
-        else {
-            return;
-        };
-        tokio::select! {
-            _ = term.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-        asked.cancel();
-    });
-    let socket = arguments
-        .socket
-        .unwrap_or_else(|| arguments.data.join("manager.sock"));
+async fn stop_at_signal(stop: CancellationToken) -> std::io::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    tokio::select! {
+        _ = terminate.recv() => stop.cancel(),
+        _ = interrupt.recv() => stop.cancel(),
+    }
+    Ok(())
+}
+
+fn config(arguments: Arguments) -> Config {
+    let socket = arguments.data.join("manager.sock");
     let join = arguments.ticket_file.map(|ticket_file| Join {
         ticket_file,
         request: JoinRequest {
@@ -128,18 +121,14 @@ async fn run(arguments: Arguments, left_out: LeftOut) -> Result<(), program::Pro
             ..Default::default()
         },
     });
-    let config = Config {
+    Config {
         data: arguments.data,
-        socket,
+        socket: arguments.socket.unwrap_or(socket),
         join,
         unlock_key_file: arguments.unlock_key_file.or_else(credential),
         role: match arguments.standby {
             true => Role::Standby,
             false => Role::Manager,
         },
-    };
-    let ended = program::run(config, stop).await;
-    signals.abort();
-    telling.abort();
-    ended
+    }
 }
