@@ -39,6 +39,7 @@ const FILE_BYTES: usize = 64 << 10;
 const HEADER_BYTES: usize = MARK.len() + 32;
 
 /// What a key file holds. Cluster, node and role are those of the certificate.
+#[derive(Clone)]
 pub struct KeyFile {
     /// Key, certificate and roots.
     pub credentials: Arc<Credentials>,

@@ -5,18 +5,17 @@
 
 mod renewal;
 
-use std::collections::BTreeMap;
-use std::fmt;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bulkhead_identity::Unswapped;
-use bulkhead_identity::seam::{Entropy, EntropyError};
+use bulkhead_identity::seam::{Entropy, EntropyError, random};
 use bulkhead_identity::workload::Issuer;
 use bulkhead_proto::wire::{Cluster, Envelope, KeyRingEpoch, Sealed};
 use bulkhead_proto::{ClusterId, NodeId};
-use bulkhead_raft::state::Key;
+use bulkhead_raft::state::{Key, Stored as _};
+use chacha20poly1305::XChaCha20Poly1305;
 use chacha20poly1305::aead::{Aead as _, KeyInit as _, Payload};
-use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use hpke::aead::ChaCha20Poly1305;
 use hpke::kdf::HkdfSha256;
 use hpke::kem::X25519HkdfSha256;
@@ -25,8 +24,7 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use zeroize::Zeroizing;
 
-pub(crate) use renewal::next;
-pub(crate) use renewal::{cluster_place, holders, left};
+pub(crate) use renewal::{holders, left, next};
 
 type PrivateKey = <X25519HkdfSha256 as Kem>::PrivateKey;
 type PublicKey = <X25519HkdfSha256 as Kem>::PublicKey;
@@ -38,6 +36,9 @@ const NONCE_BYTES: usize = 24;
 
 /// One key of the ring.
 pub type EpochKey = Unswapped<[u8; KEY_BYTES]>;
+
+/// A manager's own X25519 key, which opens the envelopes that are made for it. Any 32 bytes are one (RFC 7748 §5 clamps them).
+pub type EnvelopeKey = Unswapped<[u8; KEY_BYTES]>;
 
 /// Why something could not be sealed or opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -59,78 +60,38 @@ pub enum KeyRingError {
     Entropy(#[from] EntropyError),
 }
 
-/// A manager's own X25519 key, which opens the envelopes that are made for it.
-#[derive(Clone)]
-pub struct EnvelopeKey(Unswapped<[u8; KEY_BYTES]>);
-
-impl EnvelopeKey {
-    /// A key of random bytes.
-    ///
-    /// # Errors
-    /// Where the system gives none.
-    pub fn generate(entropy: &dyn Entropy) -> Result<Self, EntropyError> {
-        Ok(Self(Unswapped::filled(|bytes| entropy.fill(bytes))?))
-    }
-
-    /// A key that was kept; any 32 bytes are one (RFC 7748 §5 clamps them).
-    pub fn from_bytes(bytes: Unswapped<[u8; KEY_BYTES]>) -> Self {
-        Self(bytes)
-    }
-
-    /// The key itself, for the key file alone.
-    pub fn into_bytes(self) -> Unswapped<[u8; KEY_BYTES]> {
-        self.0
-    }
-
-    /// Its public half.
-    pub fn public(&self) -> [u8; KEY_BYTES] {
-        X25519HkdfSha256::sk_to_pk(&self.private()).to_bytes().into()
-    }
-
-    fn private(&self) -> PrivateKey {
-        PrivateKey::from_bytes(self.0.as_slice()).expect("any 32 bytes are an X25519 key")
-    }
-}
-
-impl fmt::Debug for EnvelopeKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("EnvelopeKey(…)")
-    }
-}
-
 /// The ring as one manager can open it. Clones are handles to the same one.
-#[derive(Clone)]
-pub struct KeyRing(Arc<Inner>);
-
-struct Inner {
+#[derive(Debug, Clone)]
+pub struct KeyRing {
     node: NodeId,
-    key: EnvelopeKey,
+    key: Arc<EnvelopeKey>,
     entropy: Arc<dyn Entropy>,
-    opened: Mutex<BTreeMap<u32, EpochKey>>,
-}
-
-impl fmt::Debug for KeyRing {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KeyRing")
-            .field("node", &self.0.node)
-            .finish_non_exhaustive()
-    }
+    opened: Arc<Mutex<BTreeMap<u32, EpochKey>>>,
 }
 
 impl KeyRing {
     /// The ring as this manager's own key opens it.
     pub fn new(node: NodeId, key: EnvelopeKey, entropy: Arc<dyn Entropy>) -> Self {
-        Self(Arc::new(Inner {
+        Self {
             node,
-            key,
+            key: Arc::new(key),
             entropy,
-            opened: Mutex::default(),
-        }))
+            opened: Arc::default(),
+        }
+    }
+
+    /// The manager whose envelopes this ring opens.
+    pub(crate) fn node(&self) -> NodeId {
+        self.node
     }
 
     /// This manager's public envelope key.
     pub fn public(&self) -> [u8; KEY_BYTES] {
-        self.0.key.public()
+        X25519HkdfSha256::sk_to_pk(&self.private()).to_bytes().into()
+    }
+
+    fn private(&self) -> PrivateKey {
+        PrivateKey::from_bytes(self.key.as_slice()).expect("any 32 bytes are an X25519 key")
     }
 
     /// The newest epoch, once this manager has opened its envelope of it.
@@ -149,11 +110,23 @@ impl KeyRing {
     /// [`KeyRingError`].
     pub fn seal(&self, cluster: &Cluster, object: Key, plaintext: &[u8]) -> Result<Sealed, KeyRingError> {
         let epoch = self.newest(cluster)?;
-        let mut nonce = [0; NONCE_BYTES];
-        self.0.entropy.fill(&mut nonce)?;
-        self.with_epoch(cluster, epoch, |key| {
-            seal(key, &place(cluster, object, epoch), epoch, nonce, plaintext)
+        let nonce: [u8; NONCE_BYTES] = random(&*self.entropy)?;
+        let payload = Payload {
+            msg: plaintext,
+            aad: &associated_data(cluster, object, epoch),
+        };
+        let encrypt = |key: &EpochKey| cipher(key).encrypt(&nonce.into(), payload);
+        let ciphertext = self.with_epoch(cluster, epoch, encrypt)?;
+        Ok(Sealed {
+            epoch,
+            nonce: nonce.to_vec(),
+            ciphertext: ciphertext.expect("far below the cipher's bound"),
         })
+    }
+
+    /// Seals a value that the cluster object itself holds: a root's key or an unlock key.
+    pub(crate) fn seal_in_cluster(&self, cluster: &Cluster, value: &[u8]) -> Result<Sealed, KeyRingError> {
+        self.seal(cluster, cluster_place(cluster)?, value)
     }
 
     /// Opens what was sealed for one object.
@@ -166,28 +139,20 @@ impl KeyRing {
         object: Key,
         sealed: &Sealed,
     ) -> Result<Zeroizing<Vec<u8>>, KeyRingError> {
-        let nonce: [u8; NONCE_BYTES] = sealed
-            .nonce
-            .as_slice()
-            .try_into()
-            .map_err(|_| KeyRingError::Refused(sealed.epoch))?;
+        let refused = KeyRingError::Refused(sealed.epoch);
+        let nonce: [u8; NONCE_BYTES] = sealed.nonce.as_slice().try_into().map_err(|_| refused)?;
         let payload = Payload {
             msg: &sealed.ciphertext,
-            aad: &place(cluster, object, sealed.epoch),
+            aad: &associated_data(cluster, object, sealed.epoch),
         };
-        let opened = self.with_epoch(cluster, sealed.epoch, |key| {
-            XChaCha20Poly1305::new((&**key).into()).decrypt(XNonce::from_slice(&nonce), payload)
-        })?;
-        opened
-            .map(Zeroizing::new)
-            .map_err(|_| KeyRingError::Refused(sealed.epoch))
+        let decrypt = |key: &EpochKey| cipher(key).decrypt(&nonce.into(), payload);
+        let opened = self.with_epoch(cluster, sealed.epoch, decrypt)?;
+        opened.map(Zeroizing::new).map_err(|_| refused)
     }
 
     /// The ring as these keys open it, without an envelope: what a backup holds.
-    pub fn with_keys(self, keys: impl IntoIterator<Item = (u32, EpochKey)>) -> Self {
-        let mut opened = self.0.opened.lock().unwrap_or_else(PoisonError::into_inner);
-        opened.extend(keys);
-        drop(opened);
+    pub fn with_keys(mut self, keys: impl IntoIterator<Item = (u32, EpochKey)>) -> Self {
+        self.opened = Arc::new(Mutex::new(keys.into_iter().collect()));
         self
     }
 
@@ -214,16 +179,15 @@ impl KeyRing {
     ) -> Result<Vec<KeyRingEpoch>, KeyRingError> {
         let mut ring = cluster.key_ring.clone();
         for epoch in &mut ring {
-            let envelope = self.with_epoch(cluster, epoch.epoch, |key| {
-                envelope(key, &cluster.id, epoch.epoch, node, public, &*self.0.entropy)
-            })??;
+            let wrap = |key: &EpochKey| self.envelope(key, cluster, epoch.epoch, node, public);
+            let envelope = self.with_epoch(cluster, epoch.epoch, wrap)??;
             epoch.envelopes.retain(|it| it.node_id != node.as_bytes());
             epoch.envelopes.push(envelope);
         }
         Ok(ring)
     }
 
-    /// The ring with one more epoch, enveloped to these managers by their public keys.
+    /// The ring with one more epoch, enveloped to these managers by their public keys. A new cluster gets its first one so.
     ///
     /// # Errors
     /// [`KeyRingError`] where a key is none, or the system gives no random bytes.
@@ -233,9 +197,15 @@ impl KeyRing {
         managers: &[(NodeId, &[u8])],
         now_ms: i64,
     ) -> Result<Vec<KeyRingEpoch>, KeyRingError> {
-        let newest = cluster.key_ring.last().ok_or(KeyRingError::Empty)?.epoch;
-        let next = next_epoch(&cluster.id, newest + 1, managers, now_ms, &*self.0.entropy)?;
-        Ok(cluster.key_ring.iter().cloned().chain([next.1]).collect())
+        let epoch = cluster.key_ring.last().map_or(0, |it| it.epoch) + 1;
+        let key = EpochKey::filled(|key| self.entropy.fill(key))?;
+        let wrap = |(node, public): &(NodeId, &[u8])| self.envelope(&key, cluster, epoch, *node, public);
+        let next = KeyRingEpoch {
+            epoch,
+            envelopes: managers.iter().map(wrap).collect::<Result<_, _>>()?,
+            created_at: now_ms,
+        };
+        Ok(cluster.key_ring.iter().cloned().chain([next]).collect())
     }
 
     /// Who vouches for tasks: one issuer for each epoch, the newest last.
@@ -252,21 +222,9 @@ impl KeyRing {
         epochs.map(issuer).collect()
     }
 
-    /// A value sealed anew under the newest epoch; nothing where it is already.
-    ///
-    /// # Errors
-    /// [`KeyRingError`].
-    pub fn moved(
-        &self,
-        cluster: &Cluster,
-        object: Key,
-        sealed: &Sealed,
-    ) -> Result<Option<Sealed>, KeyRingError> {
-        if sealed.epoch >= self.newest(cluster)? {
-            return Ok(None);
-        }
-        let plaintext = self.open(cluster, object, sealed)?;
-        self.seal(cluster, object, &plaintext).map(Some)
+    /// A value sealed anew under the newest epoch.
+    fn resealed(&self, cluster: &Cluster, object: Key, sealed: &Sealed) -> Result<Sealed, KeyRingError> {
+        self.seal(cluster, object, &self.open(cluster, object, sealed)?)
     }
 
     /// Lends the key of an epoch, opening its envelope at the first time. The object may be new since then, the key of
@@ -277,160 +235,86 @@ impl KeyRing {
         epoch: u32,
         work: impl FnOnce(&EpochKey) -> T,
     ) -> Result<T, KeyRingError> {
-        let mut opened = self.0.opened.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(key) = opened.get(&epoch) {
-            return Ok(work(key));
-        }
-        let envelope = cluster
-            .key_ring
-            .iter()
-            .find(|it| it.epoch == epoch)
-            .and_then(|it| {
-                it.envelopes
-                    .iter()
-                    .find(|it| it.node_id == self.0.node.as_bytes())
-            })
-            .ok_or(KeyRingError::NoEnvelope(epoch))?;
-        let key = open_envelope(&self.0.key, &cluster.id, epoch, self.0.node, envelope)?;
-        Ok(work(opened.entry(epoch).or_insert(key)))
+        let mut opened = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(work(match opened.entry(epoch) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => unknown.insert(self.open_envelope(cluster, epoch)?),
+        }))
     }
-}
 
-/// The first epoch of a new cluster, enveloped to its first manager, and what is sealed under it from the beginning.
-///
-/// # Errors
-/// Where the system gives no random bytes or the public key is none.
-pub(crate) fn begin(
-    cluster: &[u8],
-    manager: (NodeId, &[u8]),
-    objects: &[(Key, &[u8])],
-    now_ms: i64,
-    entropy: &dyn Entropy,
-) -> Result<(KeyRingEpoch, Vec<Sealed>), KeyRingError> {
-    const FIRST: u32 = 1;
-    let (key, epoch) = next_epoch(cluster, FIRST, &[manager], now_ms, entropy)?;
-    let sealed = objects.iter().map(|(object, plaintext)| {
-        let mut nonce = [0; NONCE_BYTES];
-        entropy.fill(&mut nonce)?;
-        let place = associated_data(cluster, *object, FIRST);
-        Ok(seal(&key, &place, FIRST, nonce, plaintext))
-    });
-    let sealed = sealed.collect::<Result<_, KeyRingError>>()?;
-    Ok((epoch, sealed))
-}
-
-/// An epoch with a fresh key.
-fn next_epoch(
-    cluster: &[u8],
-    epoch: u32,
-    managers: &[(NodeId, &[u8])],
-    now_ms: i64,
-    entropy: &dyn Entropy,
-) -> Result<(EpochKey, KeyRingEpoch), KeyRingError> {
-    let key = EpochKey::filled(|key| entropy.fill(key))?;
-    let envelopes = managers
-        .iter()
-        .map(|(node, public)| envelope(&key, cluster, epoch, *node, public, entropy))
-        .collect::<Result<_, _>>()?;
-    let epoch = KeyRingEpoch {
-        epoch,
-        envelopes,
-        created_at: now_ms,
-    };
-    Ok((key, epoch))
-}
-
-fn seal(key: &EpochKey, place: &[u8], epoch: u32, nonce: [u8; NONCE_BYTES], plaintext: &[u8]) -> Sealed {
-    let payload = Payload {
-        msg: plaintext,
-        aad: place,
-    };
-    let ciphertext = XChaCha20Poly1305::new((&**key).into())
-        .encrypt(XNonce::from_slice(&nonce), payload)
-        .expect("far below the cipher's bound");
-    Sealed {
-        epoch,
-        nonce: nonce.to_vec(),
-        ciphertext,
-    }
-}
-
-fn place(cluster: &Cluster, object: Key, epoch: u32) -> Vec<u8> {
-    associated_data(&cluster.id, object, epoch)
-}
-
-/// Where a sealed value belongs: it does not open as another object's, kind's or cluster's. Fixed lengths, so that no
-/// two places read the same.
-fn associated_data(cluster: &[u8], object: Key, epoch: u32) -> Vec<u8> {
-    let kind = i32::from(object.kind()).to_be_bytes();
-    [cluster, &kind, object.id(), &epoch.to_be_bytes()].concat()
-}
-
-/// HPKE's `info`: an envelope opens for its own cluster, epoch and node alone.
-fn envelope_info(cluster: &[u8], epoch: u32, node: NodeId) -> Vec<u8> {
-    [
-        b"bulkhead key ring 1".as_slice(),
-        cluster,
-        &epoch.to_be_bytes(),
-        node.as_bytes(),
-    ]
-    .concat()
-}
-
-fn envelope(
-    key: &EpochKey,
-    cluster: &[u8],
-    epoch: u32,
-    node: NodeId,
-    public: &[u8],
-    entropy: &dyn Entropy,
-) -> Result<Envelope, KeyRingError> {
-    let recipient = PublicKey::from_bytes(public).map_err(|_| KeyRingError::PublicKey)?;
-    let mut seed = Zeroizing::new([0; 32]);
-    entropy.fill(seed.as_mut())?;
-    let (encapsulated, ciphertext) =
-        hpke::single_shot_seal::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256, _>(
+    fn envelope(
+        &self,
+        key: &EpochKey,
+        cluster: &Cluster,
+        epoch: u32,
+        node: NodeId,
+        public: &[u8],
+    ) -> Result<Envelope, KeyRingError> {
+        let recipient = PublicKey::from_bytes(public).map_err(|_| KeyRingError::PublicKey)?;
+        let mut seed = Zeroizing::new([0; 32]);
+        self.entropy.fill(seed.as_mut())?;
+        let sealed = hpke::single_shot_seal::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256, _>(
             &OpModeS::Base,
             &recipient,
             &envelope_info(cluster, epoch, node),
             key.as_slice(),
             &[],
             &mut StdRng::from_seed(*seed),
-        )
-        .map_err(|_| KeyRingError::PublicKey)?; // a point of small order (RFC 9180 §7.1.4)
-    Ok(Envelope {
-        node_id: node.to_wire(),
-        encapsulated_key: encapsulated.to_bytes().to_vec(),
-        ciphertext,
-    })
+        );
+        // It fails for a point of small order (RFC 9180 §7.1.4).
+        let (encapsulated, ciphertext) = sealed.map_err(|_| KeyRingError::PublicKey)?;
+        Ok(Envelope {
+            node_id: node.to_wire(),
+            encapsulated_key: encapsulated.to_bytes().to_vec(),
+            ciphertext,
+        })
+    }
+
+    /// The key of an epoch, out of this manager's own envelope.
+    fn open_envelope(&self, cluster: &Cluster, epoch: u32) -> Result<EpochKey, KeyRingError> {
+        let of_epoch = cluster.key_ring.iter().find(|it| it.epoch == epoch);
+        let mut envelopes = of_epoch.into_iter().flat_map(|it| &it.envelopes);
+        let own = envelopes.find(|it| it.node_id == self.node.as_bytes());
+        let own = own.ok_or(KeyRingError::NoEnvelope(epoch))?;
+        let refused = KeyRingError::Refused(epoch);
+        let opened = hpke::single_shot_open::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
+            &OpModeR::Base,
+            &self.private(),
+            &Encapsulated::from_bytes(&own.encapsulated_key).map_err(|_| refused)?,
+            &envelope_info(cluster, epoch, self.node),
+            &own.ciphertext,
+            &[],
+        );
+        EpochKey::copied(&Zeroizing::new(opened.map_err(|_| refused)?)).ok_or(refused)
+    }
 }
 
-fn open_envelope(
-    own: &EnvelopeKey,
-    cluster: &[u8],
-    epoch: u32,
-    node: NodeId,
-    envelope: &Envelope,
-) -> Result<EpochKey, KeyRingError> {
-    let refused = |_| KeyRingError::Refused(epoch);
-    let encapsulated = Encapsulated::from_bytes(&envelope.encapsulated_key).map_err(refused)?;
-    let opened = hpke::single_shot_open::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
-        &OpModeR::Base,
-        &own.private(),
-        &encapsulated,
-        &envelope_info(cluster, epoch, node),
-        &envelope.ciphertext,
-        &[],
-    )
-    .map(Zeroizing::new)
-    .map_err(refused)?;
-    EpochKey::copied(&opened).ok_or(KeyRingError::Refused(epoch))
+fn cipher(key: &EpochKey) -> XChaCha20Poly1305 {
+    XChaCha20Poly1305::new((&**key).into())
+}
+
+/// The object that the sealed values of the cluster object belong to.
+pub(crate) fn cluster_place(cluster: &Cluster) -> Result<Key, KeyRingError> {
+    cluster.key().ok_or(KeyRingError::Empty)
+}
+
+/// Where a sealed value belongs: it does not open as another object's, kind's or cluster's. Fixed lengths, so that no
+/// two places read the same.
+fn associated_data(cluster: &Cluster, object: Key, epoch: u32) -> Vec<u8> {
+    let kind = i32::from(object.kind()).to_be_bytes();
+    [&cluster.id[..], &kind, object.id(), &epoch.to_be_bytes()].concat()
+}
+
+/// HPKE's `info`: an envelope opens for its own cluster, epoch and node alone.
+fn envelope_info(cluster: &Cluster, epoch: u32, node: NodeId) -> Vec<u8> {
+    const PURPOSE: &[u8] = b"bulkhead key ring 1";
+    [PURPOSE, &cluster.id, &epoch.to_be_bytes(), node.as_bytes()].concat()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bulkhead_identity::seam::SystemEntropy;
+    use crate::testing::{self, ring};
     use bulkhead_proto::wire::Kind;
 
     const CLUSTER: Key = Key::new(Kind::Cluster, [1; 16]);
@@ -440,26 +324,10 @@ mod tests {
         NodeId::from_bytes([n; 16])
     }
 
-    fn ring(n: u8) -> KeyRing {
-        let key = EnvelopeKey::from_bytes(Unswapped::new([n; KEY_BYTES]));
-        KeyRing::new(node(n), key, Arc::new(SystemEntropy))
-    }
-
     fn cluster(first: &KeyRing) -> Cluster {
-        let (epoch, mut sealed) = begin(
-            &[1; 16],
-            (first.0.node, &first.public()),
-            &[(CLUSTER, b"the root's key")],
-            0,
-            &SystemEntropy,
-        )
-        .expect("sealed");
-        Cluster {
-            id: vec![1; 16],
-            key_ring: vec![epoch],
-            root_key: sealed.pop(),
-            ..Default::default()
-        }
+        let mut cluster = testing::cluster_of(first, [1; 16], 0);
+        cluster.root_key = Some(first.seal(&cluster, CLUSTER, b"the root's key").expect("sealed"));
+        cluster
     }
 
     #[test]
@@ -580,8 +448,6 @@ mod tests {
 
     #[test]
     fn no_key_prints() {
-        let key = EnvelopeKey::from_bytes(Unswapped::new([0xAB; 32]));
-        assert_eq!(format!("{key:?}"), "EnvelopeKey(…)");
         assert!(!format!("{:?}", ring(0xAB)).contains("171"));
     }
 }

@@ -3,22 +3,22 @@
 //!
 //! A `Proposer` cannot read the state, as a view cannot write it.
 
-use std::fmt;
+use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::seam::{Clock, Entropy, random};
-use bulkhead_proto::wire::{Change, ForwardResponse, Outcome, RejectionCode, Transaction};
+use bulkhead_proto::wire::{Change, ForwardRequest, ForwardResponse, Outcome, RejectionCode, Transaction};
 use bulkhead_proto::{Code, NodeId, RequestId, limits};
 use bulkhead_raft::{self as raft, Replica};
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use crate::orchestrator::Step;
-use crate::refusal::{not_proposed, refuse};
+use crate::peers::Peers;
+use crate::refusal::{self, not_proposed, unmet};
 
 /// A client's transaction waits this long for a manager to lead. An election takes a third of a second; longer than
 /// this, a caller is better told.
@@ -31,30 +31,6 @@ const FORWARD_WAIT: Duration = Duration::from_secs(10);
 const APPLY_WAIT: Duration = Duration::from_secs(2);
 /// Between attempts to commit what is not known to be committed.
 const PAUSE: Duration = Duration::from_millis(200);
-
-/// Takes a transaction to another manager.
-pub trait Forward: Send + Sync + 'static {
-    /// Hands the bytes to that member, which proposes them if it leads.
-    fn forward(
-        &self,
-        member: u64,
-        transaction: Bytes,
-    ) -> BoxFuture<'_, Result<ForwardResponse, ForwardError>>;
-}
-
-/// Why a transaction was not taken by another manager.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ForwardError {
-    /// The connection was never made: nothing was proposed.
-    #[error("the manager was not reached")]
-    NotSent,
-    /// The other manager said why it proposed nothing.
-    #[error(transparent)]
-    Refused(raft::ProposeError),
-    /// It broke after the transaction was sent.
-    #[error("the outcome is unknown")]
-    Unknown,
-}
 
 /// Why a transaction has no outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -83,42 +59,26 @@ pub enum ProposeError {
 }
 
 /// A handle that can only write. Clones share everything.
-#[derive(Clone)]
-pub struct Proposer(Arc<Inner>);
-
-struct Inner {
+#[derive(Debug, Clone)]
+pub struct Proposer {
     replica: Replica,
-    forward: Arc<dyn Forward>,
+    peers: Peers,
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
     /// The principal of what this manager changes by itself.
-    own: String,
-}
-
-impl fmt::Debug for Proposer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Proposer")
-            .field("own", &self.0.own)
-            .finish_non_exhaustive()
-    }
+    own: Arc<str>,
 }
 
 impl Proposer {
-    /// Proposes to this replica, or through `forward` to another, as the manager `node`.
-    pub fn new(
-        replica: Replica,
-        forward: Arc<dyn Forward>,
-        clock: Arc<dyn Clock>,
-        entropy: Arc<dyn Entropy>,
-        node: NodeId,
-    ) -> Self {
-        Proposer(Arc::new(Inner {
-            replica,
-            forward,
+    /// Proposes to the replica of these peers, or through them to another, as the manager `node`.
+    pub(crate) fn new(peers: Peers, clock: Arc<dyn Clock>, entropy: Arc<dyn Entropy>, node: NodeId) -> Self {
+        Proposer {
+            replica: peers.replica.clone(),
+            peers,
             clock,
             entropy,
-            own: format!("manager/{node}"),
-        }))
+            own: format!("manager/{node}").into(),
+        }
     }
 
     /// Proposes what a client asked for, here or at whoever leads, and returns once this replica shows it. A
@@ -129,7 +89,7 @@ impl Proposer {
     pub async fn client(&self, actor: &str, request: RequestId, step: Step) -> Result<Outcome, ProposeError> {
         let transaction = self.encode(actor, request, 0, step)?;
         let outcome = self.place(transaction).await?;
-        let applied = self.0.replica.wait_applied(outcome.index);
+        let applied = self.replica.wait_applied(outcome.index);
         // A replica that lags that far shows an older state; the answer still says which commit it is about.
         let _late = timeout(APPLY_WAIT, applied).await;
         Ok(outcome)
@@ -145,26 +105,19 @@ impl Proposer {
     ) -> Result<Option<u64>, Status> {
         let proposed = self.client(actor, request, step).await;
         let outcome = proposed.map_err(|error| not_proposed(&error))?;
-        match outcome.rejection {
-            None => Ok(Some(outcome.index)),
+        let Some(rejection) = outcome.rejection else {
+            return Ok(Some(outcome.index));
+        };
+        match rejection.code() {
             // A task that was placed on a node meanwhile refers to it, and changes nothing of its record.
-            Some(rejection)
-                if matches!(rejection.code(), RejectionCode::Stale | RejectionCode::Referenced) =>
-            {
-                Ok(None)
-            }
-            Some(rejection) => Err(refuse(
-                Code::Conflict,
-                tonic::Code::FailedPrecondition,
-                rejection.detail,
-                "try again",
-            )),
+            RejectionCode::Stale | RejectionCode::Referenced => Ok(None),
+            _ => Err(unmet(Code::Conflict, rejection.detail, "try again")),
         }
     }
 
     /// Proposes what this manager says by itself, whoever leads.
     pub(crate) async fn own(&self, step: Step) -> Result<Outcome, ProposeError> {
-        self.client(&self.0.own, self.request_id()?, step).await
+        self.client(&self.own, self.request_id()?, step).await
     }
 
     /// The same again and again while nothing is known of its outcome. What is changed must bear to be there twice.
@@ -175,7 +128,7 @@ impl Proposer {
                 changes: changes.clone(),
                 ..Step::default()
             };
-            match self.client(&self.0.own, request, step).await {
+            match self.client(&self.own, request, step).await {
                 Err(error @ ProposeError::TooLarge { .. }) => return Err(error),
                 Err(_) => sleep(PAUSE).await,
                 known => return known,
@@ -188,19 +141,17 @@ impl Proposer {
     /// # Errors
     /// [`ProposeError`]; plan again from the state of then.
     pub async fn controller(&self, term: u64, step: Step) -> Result<Outcome, ProposeError> {
-        if self.0.replica.leadership().borrow().leading != Some(term) {
+        if self.replica.leadership().borrow().leading != Some(term) {
             return Err(ProposeError::TermOver);
         }
-        let transaction = self.encode(&self.0.own, self.request_id()?, term, step)?;
-        match self.0.replica.propose(transaction).await {
-            Err(raft::ProposeError::NotLeader { .. }) => Err(ProposeError::TermOver),
-            other => other.map_err(ProposeError::from),
-        }
+        let transaction = self.encode(&self.own, self.request_id()?, term, step)?;
+        let answer = self.propose_here(transaction).await?;
+        answer.outcome.ok_or(ProposeError::TermOver)
     }
 
     /// Without random bytes the same is to be tried later.
     fn request_id(&self) -> Result<RequestId, ProposeError> {
-        let random = random(&*self.0.entropy).map_err(|_| ProposeError::Busy)?;
+        let random = random(&*self.entropy).map_err(|_| ProposeError::Busy)?;
         Ok(RequestId::from_bytes(random))
     }
 
@@ -209,8 +160,8 @@ impl Proposer {
             level: raft::state::LEVEL,
             request_id: request.to_wire(),
             actor: actor.to_owned(),
-            at: self.0.clock.now_ms(),
-            proposer: self.0.replica.member(),
+            at: self.clock.now_ms(),
+            proposer: self.replica.member(),
             preconditions: step.preconditions,
             changes: step.changes,
             term,
@@ -225,37 +176,19 @@ impl Proposer {
     /// Tries whoever leads until the transaction was taken once. Only what was certainly not proposed is tried again
     /// here: whether to repeat the rest is for the client, which knows what it asked for.
     async fn place(&self, transaction: Bytes) -> Result<Outcome, ProposeError> {
-        let own = self.0.replica.member();
         let until = Instant::now() + LEADER_WAIT;
         let mut hint = None;
         loop {
-            let leader = hint.take().or(self.0.replica.leadership().borrow().leader);
-            match leader {
-                Some(leader) if leader == own => match self.0.replica.propose(transaction.clone()).await {
-                    Err(raft::ProposeError::NotLeader { leader }) => {
-                        hint = leader.filter(|leader| *leader != own)
-                    }
-                    other => return other.map_err(ProposeError::from),
-                },
-                Some(leader) => {
-                    let forward = self.0.forward.forward(leader, transaction.clone());
-                    match timeout(FORWARD_WAIT, forward).await {
-                        Ok(Ok(ForwardResponse {
-                            outcome: Some(outcome),
-                            ..
-                        })) => return Ok(outcome),
-                        Ok(Ok(ForwardResponse {
-                            outcome: None,
-                            leader: other,
-                        })) => {
-                            hint = Some(other).filter(|other| *other != 0 && *other != leader);
-                        }
-                        Ok(Err(ForwardError::NotSent)) => {}
-                        Ok(Err(ForwardError::Refused(error))) => return Err(error.into()),
-                        Ok(Err(ForwardError::Unknown)) | Err(_) => return Err(ProposeError::Unknown),
-                    }
+            let leader = hint.take().or(self.replica.leadership().borrow().leader);
+            if let Some(leader) = leader {
+                let answer = match leader == self.replica.member() {
+                    true => self.propose_here(transaction.clone()).await?,
+                    false => self.forward(leader, transaction.clone()).await?,
+                };
+                if let Some(outcome) = answer.outcome {
+                    return Ok(outcome);
                 }
-                None => {}
+                hint = Some(answer.leader).filter(|other| *other != 0 && *other != leader);
             }
             if Instant::now() >= until {
                 return Err(ProposeError::NoLeader);
@@ -265,16 +198,75 @@ impl Proposer {
             }
         }
     }
+
+    /// Proposes to this manager's own replica. An answer without an outcome says that it does not lead, and who does; 0: unknown.
+    pub(crate) async fn propose_here(&self, transaction: Bytes) -> Result<ForwardResponse, ProposeError> {
+        let (outcome, leader) = match self.replica.propose(transaction).await {
+            Ok(outcome) => (Some(outcome), self.replica.member()),
+            Err(raft::ProposeError::NotLeader { leader }) => (None, leader.unwrap_or(0)),
+            Err(raft::ProposeError::Busy) => return Err(ProposeError::Busy),
+            Err(raft::ProposeError::Full) => return Err(ProposeError::Full),
+            Err(raft::ProposeError::TooLarge { bytes }) => return Err(ProposeError::TooLarge { bytes }),
+            Err(raft::ProposeError::Unknown | raft::ProposeError::Stopped) => {
+                return Err(ProposeError::Unknown);
+            }
+        };
+        Ok(ForwardResponse { outcome, leader })
+    }
+
+    /// Has another member [propose it](Self::propose_here). One that is not reached counts as one that knows no leader.
+    async fn forward(&self, member: u64, transaction: Bytes) -> Result<ForwardResponse, ProposeError> {
+        let Some(mut client) = self.peers.client(member) else {
+            return Ok(ForwardResponse::default());
+        };
+        match timeout(FORWARD_WAIT, client.forward(ForwardRequest { transaction })).await {
+            Ok(Ok(answer)) => Ok(answer.into_inner()),
+            Ok(Err(status)) => final_error(&status).map_or(Ok(ForwardResponse::default()), Err),
+            Err(_) => Err(ProposeError::Unknown),
+        }
+    }
 }
 
-impl From<raft::ProposeError> for ProposeError {
-    fn from(error: raft::ProposeError) -> Self {
-        match error {
-            raft::ProposeError::NotLeader { .. } => ProposeError::NoLeader,
-            raft::ProposeError::Busy => ProposeError::Busy,
-            raft::ProposeError::Full => ProposeError::Full,
-            raft::ProposeError::TooLarge { bytes } => ProposeError::TooLarge { bytes },
-            raft::ProposeError::Unknown | raft::ProposeError::Stopped => ProposeError::Unknown,
-        }
+/// What a failed call to forward comes to; nothing where the transaction was certainly not proposed, and is tried again. In doubt
+/// its outcome is unknown.
+fn final_error(status: &Status) -> Option<ProposeError> {
+    let mut causes = std::iter::successors(status.source(), |error| (*error).source());
+    match refusal::code(status) {
+        Some(Code::Busy) => Some(ProposeError::Busy),
+        Some(Code::StorageFull) => Some(ProposeError::Full),
+        // Refused before the method ran: the other replica is stale or does not know this manager yet.
+        // Or this manager's clock is wrong: nothing of it is taken until it is set.
+        Some(Code::NoQuorum | Code::UnknownCaller | Code::ClockSkew) => None,
+        _ if causes.any(|error| error.is::<tonic::ConnectError>()) => None,
+        _ => Some(ProposeError::Unknown),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::CODE_KEY;
+
+    use super::*;
+
+    #[test]
+    fn only_what_was_certainly_not_proposed_may_be_tried_again() {
+        let coded = |code: Code| {
+            let mut status = tonic::Status::unavailable("");
+            let value = code.as_str().parse().expect("a code is ASCII");
+            status.metadata_mut().insert(CODE_KEY, value);
+            status
+        };
+        let check = |status, expected| assert_eq!(final_error(&status), expected, "{status:?}");
+        check(coded(Code::Busy), Some(ProposeError::Busy));
+        check(coded(Code::NoQuorum), None);
+        check(coded(Code::ClockSkew), None);
+        check(coded(Code::OutcomeUnknown), Some(ProposeError::Unknown));
+        check(
+            tonic::Status::unavailable("broken pipe"),
+            Some(ProposeError::Unknown),
+        );
+        check(tonic::Status::deadline_exceeded(""), Some(ProposeError::Unknown));
+        let connect = tonic::ConnectError(std::io::Error::from(std::io::ErrorKind::ConnectionRefused).into());
+        check(tonic::Status::from_error(connect.into()), None);
     }
 }

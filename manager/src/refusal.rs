@@ -23,6 +23,26 @@ pub fn unmet(code: Code, message: impl AsRef<str>, hint: impl AsRef<str>) -> Sta
     refuse(code, tonic::Code::FailedPrecondition, message, hint)
 }
 
+/// A refusal of a caller that may not do this.
+pub(crate) fn denied(code: Code, message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
+    refuse(code, tonic::Code::PermissionDenied, message, hint)
+}
+
+/// A refusal of a request that is wrong in itself, with a code that says how.
+pub(crate) fn malformed(code: Code, message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
+    refuse(code, tonic::Code::InvalidArgument, message, hint)
+}
+
+/// A refusal of a request that is wrong in itself, where no code says more.
+pub(crate) fn invalid(message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
+    malformed(Code::Invalid, message, hint)
+}
+
+/// A refusal because no leader can decide now; the caller may try again.
+pub(crate) fn no_quorum(message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
+    refuse(Code::NoQuorum, tonic::Code::Unavailable, message, hint)
+}
+
 /// A change that has no outcome.
 pub fn not_proposed(error: &ProposeError) -> Status {
     let (code, grpc, hint) = match error {

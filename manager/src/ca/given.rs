@@ -6,7 +6,7 @@ use bulkhead_identity::certificate::ProfileError;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{Cluster, FormerRoot};
 
-use super::{millis, trust};
+use super::{backdated, millis, trust};
 
 /// Why a given root is refused.
 #[derive(Debug, thiserror::Error)]
@@ -92,7 +92,7 @@ pub(crate) fn given(
     })?;
     // Names are compared byte by byte: it must be able to write its own.
     authority
-        .cross(&given, now_ms - millis(limits::CERTIFICATE_BACKDATE))
+        .cross(&given, backdated(now_ms))
         .map_err(GivenError::Sign)?;
     Ok(authority)
 }

@@ -34,30 +34,25 @@ impl<S: Ord + Copy> Limiter<S> {
     /// Whether this source has a try left; spends none.
     pub(crate) fn allows(&self, source: S, now: Duration) -> bool {
         let spent = self.spent.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = if spent.contains_key(&Some(source)) || spent.len() < SOURCES {
-            Some(source)
-        } else {
-            None
-        };
-        spent
-            .get(&key)
-            .is_none_or(|bucket| self.left(*bucket, now).spent < self.burst)
+        let bucket = spent.get(&Self::key(&spent, source));
+        bucket.is_none_or(|bucket| self.left(*bucket, now).spent < self.burst)
     }
 
     /// Takes a try away.
     pub(crate) fn spend(&self, source: S, now: Duration) {
         let mut spent = self.spent.lock().unwrap_or_else(PoisonError::into_inner);
-        if spent.len() >= SOURCES && !spent.contains_key(&Some(source)) {
+        if Self::key(&spent, source).is_none() {
             spent.retain(|_, bucket| self.left(*bucket, now).spent > 0);
         }
-        let key = if spent.contains_key(&Some(source)) || spent.len() < SOURCES {
-            Some(source)
-        } else {
-            None
-        };
+        let key = Self::key(&spent, source);
         let bucket = spent.entry(key).or_insert(Bucket { spent: 0, since: now });
         *bucket = self.left(*bucket, now);
         bucket.spent = self.burst.min(bucket.spent + 1);
+    }
+
+    /// The key of the source's own bucket; where there is no room for one, that of the shared bucket, which is none.
+    fn key(spent: &BTreeMap<Option<S>, Bucket>, source: S) -> Option<S> {
+        (spent.len() < SOURCES || spent.contains_key(&Some(source))).then_some(source)
     }
 
     fn left(&self, bucket: Bucket, now: Duration) -> Bucket {

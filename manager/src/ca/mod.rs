@@ -5,11 +5,11 @@
 
 pub mod admission;
 pub mod clone;
-pub mod genesis;
+pub(crate) mod genesis;
 pub mod given;
-mod introduction;
 mod limiter;
 pub(crate) mod names;
+mod proof;
 pub mod refound;
 pub mod renewal;
 pub mod rotation;
@@ -21,12 +21,12 @@ use std::time::Duration;
 
 use bulkhead_identity::authority::{Authority, IssueError};
 use bulkhead_identity::bundle::Root;
-use bulkhead_identity::csr::{self, PublicKey};
+use bulkhead_identity::csr::PublicKey;
 use bulkhead_identity::order::{Difference, Order};
 use bulkhead_identity::seam::{SystemEntropy, millis, random};
 use bulkhead_identity::{Certificate, Key, Subject};
 use bulkhead_proto::wire::{Cluster, ExternalSigner, ManagerAddress, Node, NodeKey};
-use bulkhead_proto::{ClusterId, Code, NodeId, Role, limits};
+use bulkhead_proto::{ClusterId, Code, KeyId, NodeId, Role, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
@@ -63,7 +63,7 @@ pub enum CaError {
         /// Why.
         source: Box<SignerError>,
     },
-    /// The root's key is with a signer outside, whom this program does not ask.
+    /// The root's key is with an external signer, and only a key in the cluster can be used here.
     #[error("the root's key is with an external signer")]
     Outside,
 }
@@ -72,8 +72,7 @@ pub enum CaError {
 #[derive(Debug, Clone)]
 pub struct Ca {
     ring: KeyRing,
-    /// Who asks signers outside; none in programs that do not.
-    signers: Option<Signers>,
+    signers: Signers,
 }
 
 /// From when to when a certificate is valid; milliseconds since 1970.
@@ -89,18 +88,15 @@ impl Validity {
     /// A validity that begins a little before now, for clocks that lag.
     pub fn from_now(now_ms: i64, validity: Duration) -> Self {
         Self {
-            not_before: now_ms.saturating_sub(millis(limits::CERTIFICATE_BACKDATE)),
+            not_before: backdated(now_ms),
             not_after: now_ms.saturating_add(millis(validity)),
         }
     }
 
     /// The validity of a new certificate for this role, as the cluster is set.
     pub fn of_role(role: Role, cluster: &Cluster, now_ms: i64) -> Self {
-        let set = cluster
-            .settings
-            .as_ref()
-            .map_or(0, |it| it.node_certificate_validity_ms);
-        let validity = match (role, set) {
+        let settings = cluster.settings.as_ref();
+        let validity = match (role, settings.map_or(0, |it| it.node_certificate_validity_ms)) {
             (Role::Operator, _) => limits::OPERATOR_CERTIFICATE_VALIDITY,
             (_, 0) => limits::NODE_CERTIFICATE_VALIDITY,
             (_, set) => Duration::from_millis(set),
@@ -110,22 +106,14 @@ impl Validity {
 }
 
 impl Ca {
-    /// An authority whose key this ring opens.
-    pub fn new(ring: KeyRing) -> Self {
-        Self { ring, signers: None }
+    /// An authority whose key this ring opens, or one of these signers holds.
+    pub(crate) fn new(ring: KeyRing, signers: Signers) -> Self {
+        Self { ring, signers }
     }
 
-    /// The same, which also asks signers outside of the cluster.
-    pub(crate) fn with_signers(self, signers: Signers) -> Self {
-        Self {
-            signers: Some(signers),
-            ..self
-        }
-    }
-
-    /// How signers outside fare, where this authority asks them.
-    pub(crate) fn signers(&self) -> Option<&Signers> {
-        self.signers.as_ref()
+    /// The external signers, and how they fare.
+    pub(crate) fn signers(&self) -> &Signers {
+        &self.signers
     }
 
     /// The ring that opens the key.
@@ -147,24 +135,7 @@ impl Ca {
     ) -> Result<NodeKey, CaError> {
         let order = order(cluster, node, role, key, validity)?;
         let der = self.sign(cluster, trust::issuer(cluster), &order).await?;
-        Ok(signed(&order, der)?)
-    }
-
-    /// [`Ca::issue`] by a key that is in the cluster, and by no other.
-    ///
-    /// # Errors
-    /// [`CaError`].
-    pub fn issue_here(
-        &self,
-        cluster: &Cluster,
-        node: NodeId,
-        role: Role,
-        key: &PublicKey,
-        validity: Validity,
-    ) -> Result<NodeKey, CaError> {
-        let order = order(cluster, node, role, key, validity)?;
-        let der = sign_here(&self.ring, cluster, trust::issuer(cluster), &order)?;
-        Ok(signed(&order, der)?)
+        signed(&order, der)
     }
 
     /// The certificate, DER, that leads from the present root to the root `next`, signed with the present root's key.
@@ -183,17 +154,15 @@ impl Ca {
     /// # Errors
     /// [`CaError`].
     pub async fn probe(&self, root: &[u8], signer: &ExternalSigner) -> Result<(), CaError> {
-        let signers = self.signers.as_ref().ok_or(CaError::Outside)?;
         let node = random(&SystemEntropy).map_err(|_| IssueError::Entropy)?;
         let key = Key::generate().map_err(|_| IssueError::Entropy)?;
-        let csr = key.csr().map_err(|_| IssueError::Entropy)?;
-        let key = csr::public_key(&csr).map_err(|_| IssueError::Key)?;
+        let key = PublicKey::from_spki(&key.public()).map_err(|_| IssueError::Key)?;
         let subject = Subject {
             cluster: Root::from_der(root).map_err(IssueError::from)?.cluster(),
             node: NodeId::from_bytes(node),
             role: Role::Worker,
         };
-        let validity = Validity::from_now(signers.now_ms(), PROBE_VALIDITY);
+        let validity = Validity::from_now(self.signers.now_ms(), PROBE_VALIDITY);
         let order = Order::leaf(subject, &key, validity.not_before, validity.not_after)?;
         self.ask(root, signer, &order).await.map(drop)
     }
@@ -206,8 +175,7 @@ impl Ca {
     }
 
     async fn ask(&self, root: &[u8], signer: &ExternalSigner, order: &Order) -> Result<Vec<u8>, CaError> {
-        let signers = self.signers.as_ref().ok_or(CaError::Outside)?;
-        let signed = signers.sign(signer, root, order).await;
+        let signed = self.signers.sign(signer, root, order).await;
         signed.map_err(|source| CaError::Signer {
             url: signer.url.clone(),
             source: Box::new(source),
@@ -215,31 +183,45 @@ impl Ca {
     }
 }
 
-fn order(
+/// What is ordered for a node's certificate.
+pub(crate) fn order(
     cluster: &Cluster,
     node: NodeId,
     role: Role,
     key: &PublicKey,
     validity: Validity,
 ) -> Result<Order, CaError> {
-    let cluster = ClusterId::try_from(cluster.id.as_slice()).map_err(|_| CaError::NoRoot)?;
+    let cluster = cluster_id(cluster)?;
     let subject = Subject { cluster, node, role };
-    Ok(Order::leaf(
-        subject,
-        key,
-        validity.not_before,
-        validity.not_after,
-    )?)
+    Order::leaf(subject, key, validity.not_before, validity.not_after).map_err(CaError::Issue)
+}
+
+fn cluster_id(cluster: &Cluster) -> Result<ClusterId, CaError> {
+    ClusterId::try_from(cluster.id.as_slice()).map_err(|_| CaError::NoRoot)
+}
+
+/// When a certificate that is made now begins: a little earlier, for clocks that lag.
+fn backdated(now_ms: i64) -> i64 {
+    now_ms.saturating_sub(millis(limits::CERTIFICATE_BACKDATE))
+}
+
+/// Makes another root for this cluster.
+fn new_root(cluster: &Cluster, now_ms: i64) -> Result<Authority, CaError> {
+    Ok(Authority::generate(cluster_id(cluster)?, backdated(now_ms))?)
 }
 
 /// What is ordered of the key of `root`, so that who knows only that one follows to the root `next`.
-pub(crate) fn crossing(root: &[u8], next: &[u8], now_ms: i64) -> Result<Order, IssueError> {
-    let from = now_ms.saturating_sub(millis(limits::CERTIFICATE_BACKDATE));
-    Order::cross(&Root::from_der(root)?, &Root::from_der(next)?, from)
+fn crossing(root: &[u8], next: &[u8], now_ms: i64) -> Result<Order, IssueError> {
+    Order::cross(&Root::from_der(root)?, &Root::from_der(next)?, backdated(now_ms))
+}
+
+/// [`Ca::issue`] by a key that is in the cluster, and by no other: for a manager that does not run yet.
+pub(crate) fn issue_here(ring: &KeyRing, cluster: &Cluster, order: &Order) -> Result<NodeKey, CaError> {
+    signed(order, sign_here(ring, cluster, trust::issuer(cluster), order)?)
 }
 
 /// Signs with a key that is sealed in the cluster.
-pub(crate) fn sign_here(
+fn sign_here(
     ring: &KeyRing,
     cluster: &Cluster,
     by: Signatory<'_>,
@@ -248,14 +230,13 @@ pub(crate) fn sign_here(
     if by.outside.is_some() {
         return Err(CaError::Outside);
     }
-    let place = cluster_place(cluster).ok_or(CaError::NoRoot)?;
-    let pkcs8 = ring.open(cluster, place, by.key.ok_or(CaError::NoRoot)?)?;
+    let pkcs8 = ring.open(cluster, cluster_place(cluster)?, by.key.ok_or(CaError::NoRoot)?)?;
     Ok(Authority::from_parts(by.root, &pkcs8)?.sign(order)?)
 }
 
 /// The record of a certificate that was signed as ordered.
-fn signed(order: &Order, der: Vec<u8>) -> Result<NodeKey, IssueError> {
-    let certificate = Certificate::from_der(&der).map_err(Difference::from)?;
+fn signed(order: &Order, der: Vec<u8>) -> Result<NodeKey, CaError> {
+    let certificate = Certificate::from_der(&der).map_err(|it| IssueError::from(Difference::from(it)))?;
     let subject = certificate.subject();
     tracing::info!(
         target: "audit",
@@ -306,9 +287,12 @@ fn current_keys(node: &Node) -> Vec<Vec<u8>> {
     keys.filter(|id| !superseded(id)).cloned().collect()
 }
 
-/// The committed certificate of a key of this node.
-pub(crate) fn committed<'a>(node: &'a Node, key: &PublicKey) -> Option<&'a [u8]> {
-    let id = key.key_id();
-    let found = node.keys.iter().find(|it| it.key_id == id.as_bytes())?;
-    Some(&found.certificate)
+/// The key with this id, if the node's record lists it.
+pub(crate) fn listed_key(node: &Node, id: KeyId) -> Option<&NodeKey> {
+    node.keys.iter().find(|it| it.key_id == id.as_bytes())
+}
+
+/// The role in a listed key's certificate.
+pub(crate) fn role_of(key: &NodeKey) -> Option<Role> {
+    Some(Certificate::from_der(&key.certificate).ok()?.subject().role)
 }

@@ -4,7 +4,7 @@ use bulkhead_proto::Role;
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::limits::NAME_CHARS;
 use bulkhead_proto::selector::{SHORT_ID_CHARS, is_id};
-use bulkhead_proto::wire::Kind;
+use bulkhead_proto::wire::{Kind, NodeDescription};
 use bulkhead_raft::state::State;
 use data_encoding::HEXLOWER;
 
@@ -29,6 +29,15 @@ pub(crate) fn free(state: &State, wish: &str, role: Role) -> String {
         .expect("fewer nodes than numbers")
 }
 
+/// A free name for a machine: the one that it wishes for, or else its host's.
+pub(super) fn wished(state: &State, wish: &str, machine: &NodeDescription, role: Role) -> String {
+    free(
+        state,
+        if wish.is_empty() { &machine.hostname } else { wish },
+        role,
+    )
+}
+
 /// A free name for the operator that a cluster begins with, beside a manager of this name.
 pub(crate) fn beside(state: &State, wish: &str, manager: &str) -> String {
     let name = free(state, wish, Role::Operator);
@@ -44,35 +53,19 @@ fn reads_as_id(state: &State, name: &str) -> bool {
     if is_id(name) {
         return true;
     }
-    let starts: Vec<&str> = name
-        .split('-')
-        .filter_map(|part| part.get(..SHORT_ID_CHARS))
-        .collect();
+    let parts = name.split('-').filter_map(|part| part.get(..SHORT_ID_CHARS));
+    let starts: Vec<&str> = parts.collect();
     if starts.is_empty() {
         return false;
     }
-    let begins = |id: &str| {
-        id.get(..SHORT_ID_CHARS)
-            .is_some_and(|start| starts.contains(&start))
-    };
-    let is_node = |id: &[u8]| begins(&base32_lower().encode(id));
-    let is_key = |id: &[u8]| begins(&HEXLOWER.encode(id));
-    state
-        .nodes()
-        .any(|it| is_node(&it.id) || it.keys.iter().any(|it| is_key(&it.key_id)))
-        || state.tickets().any(|it| {
-            it.rejected.iter().any(|key| is_key(key))
-                || it
-                    .waiting
-                    .iter()
-                    .any(|it| is_node(&it.node_id) || is_key(&it.key_id))
-        })
-}
-
-/// This name and no other, if no node has it.
-pub(super) fn only(state: &State, name: &str) -> Option<String> {
-    let free = state.by_name(Kind::Node, name).is_none();
-    free.then(|| name.to_owned())
+    let begins = |id: String| starts.iter().any(|start| id.starts_with(start));
+    let is_node = |id: &[u8]| begins(base32_lower().encode(id));
+    let is_key = |id: &[u8]| begins(HEXLOWER.encode(id));
+    let (mut nodes, mut tickets) = (state.nodes(), state.tickets());
+    let mut waiting = state.tickets().flat_map(|it| &it.waiting);
+    nodes.any(|it| is_node(&it.id) || it.keys.iter().any(|it| is_key(&it.key_id)))
+        || waiting.any(|it| is_node(&it.node_id) || is_key(&it.key_id))
+        || tickets.any(|it| it.rejected.iter().any(|key| is_key(key)))
 }
 
 /// The wish as a DNS label (RFC 1035 §2.3.1); empty where nothing of it is left. A host's domain is dropped.

@@ -12,7 +12,7 @@ use bulkhead_identity::known::has;
 use bulkhead_identity::seam::Clock;
 use bulkhead_identity::{ConnectInfo, Identity, Known, Peer};
 use bulkhead_proto::planted::{Bug, planted};
-use bulkhead_proto::wire::{ManagerAddress, Node, Role as WireRole};
+use bulkhead_proto::wire::{ManagerAddress, Role as WireRole};
 use bulkhead_proto::{KeyId, NodeId, Role};
 use bulkhead_raft::Replica;
 use bulkhead_raft::state::State;
@@ -35,12 +35,9 @@ const RETRY_AT_LAST: Duration = Duration::from_secs(2);
 /// How often a manager looks whether it is still in touch.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The managers that this one knows. Clones are handles to the same knowledge.
-#[derive(Debug, Clone)]
-pub(super) struct Acquaintances(Arc<Inner>);
-
+/// The managers that this one knows.
 #[derive(Debug)]
-struct Inner {
+pub(super) struct Acquaintances {
     identity: Identity,
     clock: Arc<dyn Clock>,
     /// Set once the replica runs. Nothing more of this manager: its other parts know this one, and would never be let go of.
@@ -61,34 +58,34 @@ struct Told {
 
 impl Acquaintances {
     /// Knows nobody until the replica runs.
-    pub(super) fn new(identity: Identity, clock: Arc<dyn Clock>, kept: Vec<ManagerAddress>) -> Self {
-        Self(Arc::new(Inner {
+    pub(super) fn new(identity: Identity, clock: Arc<dyn Clock>, kept: Vec<ManagerAddress>) -> Arc<Self> {
+        Arc::new(Self {
             identity,
             clock,
             runs: OnceLock::new(),
             kept,
             told: Mutex::default(),
             stranger: Notify::new(),
-        }))
+        })
     }
 
     /// From now on the state of this manager's replica counts, while it is fresh.
     pub(super) fn runs(&self, replica: Replica, fresh: Fresh) {
-        let first = self.0.runs.set((replica, fresh));
+        let first = self.runs.set((replica, fresh));
         debug_assert!(first.is_ok(), "a member has one replica");
     }
 
     /// What managers that this one calls must prove.
-    pub(super) fn known(&self) -> Known {
+    pub(super) fn known(self: &Arc<Self>) -> Known {
         let own = self.clone();
-        Known::by(move |node, keys| own.member(node, keys, own.0.clock.now_ms()).is_some())
+        Known::by(move |node, keys| own.member(node, keys, own.clock.now_ms()).is_some())
     }
 
     /// Asks the others after each silence, until stopped.
-    pub(super) async fn follow(self, stop: CancellationToken) {
+    pub(super) async fn follow(self: Arc<Self>, stop: CancellationToken) {
         let (mut told_of, mut retry) = (None, RETRY);
         loop {
-            let wait = match self.out_of_touch() {
+            let wait = match self.runs.get().map(|(_, fresh)| fresh.out_of_touch()) {
                 Some(Duration::ZERO) | None => LOOK,
                 Some(_) => match self.ask().await {
                     Ok(()) => {
@@ -116,7 +113,7 @@ impl Acquaintances {
                 // Not more often than it would ask a cluster that does not answer.
                 () = async {
                     sleep(wait.min(RETRY)).await;
-                    let _called = timeout(wait.saturating_sub(RETRY), self.0.stranger.notified()).await;
+                    let _called = timeout(wait.saturating_sub(RETRY), self.stranger.notified()).await;
                 } => {}
             }
         }
@@ -124,52 +121,44 @@ impl Acquaintances {
 
     async fn ask(&self) -> Result<(), Doubt> {
         let listed = self.listed();
-        let current = self.0.identity.current();
+        let current = self.identity.current();
         let heard = ask(&current, &listed, &Known::of(listed.clone()), Quorum::WithOwn).await;
-        let managers = judge(self.0.identity.subject().node, &listed, &heard, Quorum::WithOwn)?;
+        let managers = judge(self.identity.subject().node, &listed, &heard, Quorum::WithOwn)?;
         *self.told() = Some(Told {
             managers,
-            at: self.0.clock.monotonic(),
+            at: self.clock.monotonic(),
         });
         Ok(())
     }
 
     /// Those of the state, whatever its age, or of the admission.
     fn listed(&self) -> Vec<ManagerAddress> {
-        let state = self.0.runs.get().map(|(replica, _)| replica.state());
+        let state = self.runs.get().map(|(replica, _)| replica.state());
         match state {
             Some(state) if state.cluster().is_some() => ca::manager_addresses(&state),
-            _ => self.0.kept.clone(),
+            _ => self.kept.clone(),
         }
-    }
-
-    /// For how long no quorum was heard; nothing before the replica runs.
-    fn out_of_touch(&self) -> Option<Duration> {
-        self.0.runs.get().map(|(_, fresh)| fresh.out_of_touch())
     }
 
     /// As which member this node is known, if its keys, newest first, prove it.
     fn member(&self, node: NodeId, keys: &[KeyId], opened_ms: i64) -> Option<u64> {
-        let (replica, fresh) = self.0.runs.get()?;
+        let (replica, fresh) = self.runs.get()?;
         let silence = fresh.out_of_touch();
         if !silence.is_zero()
             && let Some(told) = &*self.told()
         {
-            let age = self.0.clock.monotonic().saturating_sub(told.at);
+            let age = self.clock.monotonic().saturating_sub(told.at);
             if age < silence.min(GOOD_FOR) {
                 let managers = told.managers.iter();
                 let mut known = managers.filter(|it| it.node_id == node.as_bytes() && has(it, keys));
                 return known.next().map(|it| it.member_id);
             }
         }
-        match silence < GOOD_FOR {
-            true => listed(&replica.state(), node, keys, opened_ms),
-            false => None,
-        }
+        (silence < GOOD_FOR).then(|| listed(&replica.state(), node, keys, opened_ms))?
     }
 
     fn told(&self) -> MutexGuard<'_, Option<Told>> {
-        self.0.told.lock().unwrap_or_else(PoisonError::into_inner)
+        self.told.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -188,7 +177,7 @@ impl BindPeer for Acquaintances {
         let speaks = self.member(subject.node, &info.keys, info.opened_ms) == Some(member)
             || planted(Bug::HearsAnyManager);
         if !speaks {
-            self.0.stranger.notify_one();
+            self.stranger.notify_one();
         }
         speaks
     }
@@ -201,26 +190,17 @@ fn listed(state: &State, node: NodeId, keys: &[KeyId], opened_ms: i64) -> Option
     if record.role() != WireRole::Manager || record.quarantined_at != 0 {
         return None;
     }
-    let is_current = keys.iter().find_map(|key| standing(record, *key, opened_ms))?;
-    is_current.then_some(record.member_id)
-}
-
-/// Whether the key opens something; nothing where the record does not know it.
-fn standing(record: &Node, key: KeyId, opened_ms: i64) -> Option<bool> {
-    if let Some(superseded) = clone::superseded(record, key) {
-        return Some(!clone::is_clone(superseded, opened_ms));
-    }
-    record
-        .keys
-        .iter()
-        .any(|it| it.key_id == key.as_bytes())
-        .then_some(true)
+    let is_current = keys.iter().find_map(|key| match clone::superseded(record, *key) {
+        Some(superseded) => Some(!clone::is_clone(superseded, opened_ms)),
+        None => ca::listed_key(record, *key).map(|_| true),
+    });
+    is_current?.then_some(record.member_id)
 }
 
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::limits;
-    use bulkhead_proto::wire::{NodeKey, SupersededKey, Transaction};
+    use bulkhead_proto::wire::{Node, NodeKey, SupersededKey, Transaction};
     use bulkhead_raft::state::create;
     use prost::Message as _;
 

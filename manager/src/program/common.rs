@@ -3,11 +3,10 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use bulkhead_identity::seam::{Clock, Entropy};
 use bulkhead_identity::{Identity, KeyError};
-use bulkhead_raft::Replica;
 use tonic::service::Routes;
 
+use super::machine::Machine;
 use super::tasks::Tasks;
 use crate::audit;
 use crate::authz::{AuthzLayer, Listing};
@@ -17,7 +16,7 @@ use crate::context::Context;
 use crate::control_api::{self, Control};
 use crate::dispatcher::{self, Committer, DispatcherService, Sessions};
 use crate::freshness::{self, Fresh};
-use crate::key_ring::{EnvelopeKey, KeyRing};
+use crate::key_ring::KeyRing;
 use crate::leader::{self, Signs};
 use crate::membership::gate;
 use crate::peer::PeerService;
@@ -53,28 +52,26 @@ pub(crate) struct Services {
 }
 
 impl Common {
-    /// Puts together the manager that has this identity and replica, and begins what keeps it able to answer.
+    /// Puts together the manager that has this identity and these peers, and begins what keeps it able to answer.
     pub(crate) fn start(
         identity: &Identity,
-        replica: Replica,
         peers: Peers,
         registry: Registry,
-        envelope_key: EnvelopeKey,
-        (clock, entropy): (Arc<dyn Clock>, Arc<dyn Entropy>),
+        key_ring: KeyRing,
+        machine: &Machine,
         tasks: &mut Tasks,
     ) -> Self {
-        let node = identity.subject().node;
-        let forward = Arc::new(peers.clone());
-        let proposer = Proposer::new(replica.clone(), forward, clock.clone(), entropy.clone(), node);
+        let (node, replica) = (identity.subject().node, peers.replica.clone());
+        let (clock, entropy) = (machine.clock.clone(), machine.entropy.clone());
+        let proposer = Proposer::new(peers.clone(), clock.clone(), entropy.clone(), node);
         let (reports, committer) = dispatcher::reports(proposer.clone());
         let sessions = Sessions::default();
         sessions.ask(peers.clone());
-        let key_ring = KeyRing::new(node, envelope_key, entropy.clone());
         let signers = Signers::new(identity.clone(), clock.clone());
         let common = Self {
             peers,
             listing: Listing::new(replica.clone()),
-            ca: Ca::new(key_ring.clone()).with_signers(signers),
+            ca: Ca::new(key_ring.clone(), signers),
             registry,
             context: Arc::new(Context {
                 node,

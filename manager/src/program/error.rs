@@ -1,6 +1,5 @@
 //! How a manager ends when it must.
 
-use std::io;
 use std::path::PathBuf;
 
 use bulkhead_identity::seam::EntropyError;
@@ -12,39 +11,18 @@ use bulkhead_raft::{Fatal, StartError};
 /// Why a manager does not start or go on. Each has its exit code, after sysexits(3).
 #[derive(Debug, thiserror::Error)]
 pub enum ProgramError {
-    /// The data folder cannot be made or used.
-    #[error("cannot use the data folder {path}; check that it exists and belongs to this program's user")]
-    Folder {
-        /// Which.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
+    /// The data folder, or something in it, cannot be used.
+    #[error(transparent)]
+    Disk(anyhow::Error),
+    /// The program cannot work as it was started: a socket, an address, or another role's data folder.
+    #[error(transparent)]
+    Configuration(anyhow::Error),
     /// Another program has the data folder.
     #[error("another program serves the data folder {0}; stop that one, or use another --data")]
     InUse(PathBuf),
-    /// The local socket cannot be opened.
-    #[error("cannot listen on the local socket {path}")]
-    Socket {
-        /// Which.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// The address for managers and workers cannot be listened on.
-    #[error("cannot listen on {address}; is it an address of this machine, and free?")]
-    Listen {
-        /// Which.
-        address: String,
-        /// Why.
-        source: io::Error,
-    },
     /// The key file.
     #[error(transparent)]
     Keys(#[from] StoreError),
-    /// The key file is a worker's or an operator's.
-    #[error("the key file in {0} is not a manager's; use another --data")]
-    NotAManager(PathBuf),
     /// No key.
     #[error(transparent)]
     Key(#[from] KeyError),
@@ -69,14 +47,6 @@ pub enum ProgramError {
         /// What the others said.
         why: String,
     },
-    /// The image store.
-    #[error("cannot use the image store {path}")]
-    Images {
-        /// Its folder.
-        path: PathBuf,
-        /// Why.
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
     /// Consensus or its store failed while running.
     #[error("the replica stopped")]
     Stopped(#[from] Fatal),
@@ -95,20 +65,15 @@ impl ProgramError {
         const CONFIGURATION: u8 = 78; // EX_CONFIG
         match self {
             Self::InUse(_) | Self::Replica(StartError::Log(OpenError::Locked { .. })) => BUSY,
-            Self::Replica(StartError::Log(OpenError::Io { .. }) | StartError::Snapshot(_))
-            | Self::Folder { .. } => IO,
-            Self::Stopped(Fatal::Store(_)) | Self::Images { .. } => IO,
+            Self::Replica(StartError::Log(OpenError::Io { .. }) | StartError::Snapshot(_)) => IO,
+            Self::Disk(_) | Self::Stopped(Fatal::Store(_)) => IO,
             Self::Replica(StartError::Log(_))
             | Self::Lost { .. }
             | Self::Keys(StoreError::Damaged { .. }) => DATA,
             Self::Replica(_) | Self::Stopped(_) | Self::Piece(_) | Self::Key(_) | Self::Entropy(_) => {
                 SOFTWARE
             }
-            Self::Socket { .. }
-            | Self::Listen { .. }
-            | Self::Keys(_)
-            | Self::NotAManager(_)
-            | Self::Credentials(_) => CONFIGURATION,
+            Self::Configuration(_) | Self::Keys(_) | Self::Credentials(_) => CONFIGURATION,
         }
     }
 }

@@ -13,13 +13,12 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::begin::new_part;
-use super::description::describe;
 use super::error::ProgramError;
 use super::local::place;
+use super::machine::describe;
 use super::stage::{Entering, Stage};
-use super::{Program, read_text};
-use crate::refusal::{chain, refuse};
+use super::{Program, read_text, voting};
+use crate::refusal::{chain, malformed};
 
 /// A join without anybody at a terminal.
 #[derive(Debug, Clone)]
@@ -38,71 +37,43 @@ pub(super) const STEPS: usize = 32;
 /// Goes on with a join that waited for approval when the program ended; then joins with the ticket in a file, as soon as
 /// it is there, and again until it worked.
 pub(super) async fn by_itself(program: Arc<Program>, join: Option<Join>) {
-    while let Some(request) = next_request(&program, join.as_ref()) {
-        if let Some(request) = request
-            && try_once(&program, request).await
-        {
+    loop {
+        let request = match (program.attempts.pending(), &join) {
+            (Some(pending), _) => Some(pending),
+            (None, Some(join)) => with_ticket(join),
+            (None, None) => return,
+        };
+        if let Some(request) = request {
+            let enrolment = match enrolment(&program, request) {
+                Ok(enrolment) => enrolment,
+                Err(status) => return tracing::error!(reason = status.message(), "cannot join"),
+            };
+            let Ok(entering) = program.enter() else { return };
+            if join_cluster(&program, enrolment, entering, None).await {
+                return;
+            }
+        }
+        if program.stop.run_until_cancelled(sleep(RETRY)).await.is_none() {
             return;
         }
-        tokio::select! {
-            biased;
-            () = program.stop.cancelled() => return,
-            () = sleep(RETRY) => {}
-        }
     }
 }
 
-/// What to join with now, if it is there; nothing once there is nothing to wait for.
-fn next_request(program: &Program, join: Option<&Join>) -> Option<Option<JoinRequest>> {
-    if let Some(pending) = program.attempts.pending() {
-        return Some(Some(pending));
-    }
-    let join = join?;
-    let ticket = read_text(&join.ticket_file).ok();
-    let ticket = ticket.filter(|text| !text.trim().is_empty()); // it is being written
-    Some(ticket.map(|ticket| JoinRequest {
+/// The request with the ticket of the file; nothing while that is not there, or is being written.
+fn with_ticket(join: &Join) -> Option<JoinRequest> {
+    let ticket = read_text(&join.ticket_file).ok()?;
+    (!ticket.trim().is_empty()).then(|| JoinRequest {
         ticket: ticket.to_string(),
         ..join.request.clone()
-    }))
-}
-
-/// One try; whether there is nothing more to try.
-async fn try_once(program: &Arc<Program>, request: JoinRequest) -> bool {
-    let enrolment = match enrolment(program, request) {
-        Ok(enrolment) => enrolment,
-        Err(status) => {
-            tracing::error!(reason = status.message(), "cannot join");
-            return true;
-        }
-    };
-    let Ok(entering) = program.stage.enter() else {
-        return true;
-    };
-    let (steps, mut progress) = mpsc::channel::<JoinProgress>(STEPS);
-    let told = async {
-        while let Some(step) = progress.recv().await {
-            tracing::info!(
-                step = step.step,
-                detail = step.detail,
-                hint = step.hint,
-                "joining"
-            );
-        }
-    };
-    tokio::join!(join_cluster(program, enrolment, entering, steps), told).0
+    })
 }
 
 /// What this program asks for.
 pub(super) fn enrolment(program: &Program, request: JoinRequest) -> Result<Enrolment, Status> {
     let place = place(&request.listen, &request.advertise)?;
-    let ticket = request.ticket.trim().parse::<Ticket>().map_err(|error| {
-        refuse(
-            Code::BadTicket,
-            tonic::Code::InvalidArgument,
-            error.to_string(),
-            "copy the ticket whole, or make a new one: bulkhead cluster ticket create --role manager",
-        )
-    })?;
+    let hint = "copy the ticket whole, or make a new one: bulkhead cluster ticket create --role manager";
+    let ticket = request.ticket.trim().parse::<Ticket>();
+    let ticket = ticket.map_err(|error| malformed(Code::BadTicket, error.to_string(), hint))?;
     Ok(Enrolment {
         ticket,
         addresses: request.addresses,
@@ -114,93 +85,82 @@ pub(super) fn enrolment(program: &Program, request: JoinRequest) -> Result<Enrol
     })
 }
 
-/// Enrols, starts as a member and waits until it votes, or as a standby; whether it worked, which the last step says, too.
+/// Enrols, starts as a member and waits until it votes, or as a standby; whether it worked, which the last step says, too. The steps
+/// go to the `caller`, or without one to the log.
 pub(super) async fn join_cluster(
     program: &Arc<Program>,
     enrolment: Enrolment,
     entering: Entering,
-    steps: mpsc::Sender<JoinProgress>,
+    caller: Option<mpsc::Sender<JoinProgress>>,
 ) -> bool {
-    let place = StandbyPart {
-        listen: enrolment.listen.clone(),
-        advertise: enrolment.advertise.clone(),
+    let (listen, advertise) = (enrolment.listen.clone(), enrolment.advertise.clone());
+    let tell = async |it: JoinProgress| match &caller {
+        Some(caller) => drop(caller.send(it).await), // whoever asked may have left; the join goes on
+        None => tracing::info!(step = it.step, detail = it.detail, hint = it.hint, "joining"),
     };
-    let (told, telling) = mpsc::channel(STEPS);
-    let joining = async {
-        let joining = join::enrol(enrolment, &program.attempts, &*program.machine.clock, told);
-        // It may wait for an operator, for days.
-        tokio::select! {
-            biased;
-            () = program.stop.cancelled() => None,
-            joined = joining => Some(joined),
+    let (steps, mut enrolling) = mpsc::channel(STEPS);
+    let enrol = join::enrol(enrolment, &program.attempts, &*program.machine.clock, steps);
+    let pass_on = async {
+        while let Some(step) = enrolling.recv().await {
+            // What is waited for shows in the status, too.
+            *program.stage_mut() = Stage::Entering(match step.state() {
+                StepState::Waiting => format!("waits {}", step.detail),
+                _ => String::new(),
+            });
+            tell(step).await;
         }
     };
-    let enrolled = match tokio::join!(joining, tell(program, telling, &steps)) {
-        (Some(Ok(enrolled)), ()) => enrolled,
-        (Some(Err(error)), ()) => {
+    // It may wait for an operator, for days.
+    let enrolled = match tokio::join!(program.stop.run_until_cancelled(Box::pin(enrol)), pass_on).0 {
+        Some(Ok(enrolled)) => enrolled,
+        Some(Err(error)) => {
             tracing::warn!(error = chain(&error), "not joined");
             return false; // the stage falls back
         }
-        (None, ()) => return false,
+        None => return false,
     };
-    let say = async |step: &str, state: StepState, detail: String, hint: &str, node: Option<NodeId>| {
-        let step = JoinProgress {
-            step: step.to_owned(),
-            state: state.into(),
-            detail,
-            hint: hint.to_owned(),
-            node_id: node.map(NodeId::to_wire).unwrap_or_default(),
-            ..JoinProgress::default()
-        };
-        let _gone = steps.send(step).await; // whoever asked may have left; the join goes on
+    let step = |step: &str, state: StepState, detail: &str, node: Option<NodeId>| JoinProgress {
+        step: step.to_owned(),
+        state: state.into(),
+        detail: detail.to_owned(),
+        node_id: node.map(NodeId::to_wire).unwrap_or_default(),
+        ..JoinProgress::default()
     };
-    let name = enrolled.name.clone();
     let started = async {
-        let keys = keep(program, enrolled, place)?;
+        let keys = keep(program, enrolled, StandbyPart { listen, advertise })?;
+        let node = Some(keys.subject().node);
         if program.role == Role::Standby {
+            let detail = format!("waits for 'bulkhead node promote {}'", keys.name);
             let standby = program.stand_by(keys)?;
-            let detail = format!("waits for 'bulkhead node promote {name}'");
-            say("standby", StepState::Done, detail, "", Some(standby.keep.node())).await;
+            tell(step("standby", StepState::Done, &detail, node)).await;
             return Ok(Stage::Standby(standby));
         }
-        let detail = "receives the log and the key ring".to_owned();
-        say("raft", StepState::Started, detail, "", None).await;
+        let detail = "receives the log and the key ring";
+        tell(step("raft", StepState::Started, detail, None)).await;
         let member = program.start(keys).await?;
-        super::admission::become_voter(&member).await;
+        voting::become_voter(&member).await;
         member.until_fresh().await;
-        let detail = "this manager votes".to_owned();
-        say("raft", StepState::Done, detail, "", Some(member.node)).await;
+        tell(step("raft", StepState::Done, "this manager votes", node)).await;
         Ok::<_, ProgramError>(Stage::Member(member))
     };
     match started.await {
         Ok(stage) => entering.done(stage),
         Err(error) => {
-            let error = chain(&error);
-            tracing::error!(error, "not joined");
-            let hint = "mend that, empty the data folder, and join with a new ticket";
-            say("raft", StepState::Failed, error, hint, None).await;
+            let mut failed = step("raft", StepState::Failed, &chain(&error), None);
+            tracing::error!(error = failed.detail, "not joined");
+            failed.hint = "mend that, empty the data folder, and join with a new ticket".to_owned();
+            tell(failed).await;
             return false;
         }
     }
     true
 }
 
-/// Passes the steps on; what is waited for shows in the status, too.
-async fn tell(program: &Program, mut from: mpsc::Receiver<JoinProgress>, to: &mpsc::Sender<JoinProgress>) {
-    while let Some(step) = from.recv().await {
-        program.stage.entering(match step.state() {
-            StepState::Waiting => format!("waits {}", step.detail),
-            _ => String::new(),
-        });
-        let _gone = to.send(step).await; // whoever asked may have left; the join goes on
-    }
-}
-
 /// Writes the key file of the node that it is now.
 fn keep(program: &Program, enrolled: Enrolled, place: StandbyPart) -> Result<KeyFile, ProgramError> {
     let machine = &program.machine;
     let (manager, standby) = match enrolled.member {
-        Some(member) => (Some(new_part(machine, member, enrolled.epoch, place)?), None),
+        Some(member) => (Some(machine.new_part(member, enrolled.epoch, place)?), None),
         None => (None, Some(place)),
     };
     let keys = KeyFile {

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bulkhead_identity::store::{KeyFile, StoreError};
-use bulkhead_identity::{Bundle, Credentials, CredentialsError, Identity};
-use bulkhead_proto::NodeId;
+use bulkhead_identity::store::KeyFile;
+use bulkhead_identity::{Bundle, Credentials, CredentialsError, Identity, renewal};
+use bulkhead_proto::wire::ManagerAddress;
 
 use super::error::ProgramError;
 
@@ -13,7 +13,7 @@ use super::error::ProgramError;
 #[derive(Debug)]
 pub(super) struct Keep {
     path: PathBuf,
-    file: Mutex<KeyFile>,
+    file: Mutex<Arc<KeyFile>>,
     pub(super) identity: Identity,
     /// Held by whoever asks for new credentials, until they are taken up. One at a time: of two answers the one that was committed
     /// first could be taken up last, and the cluster takes who uses an older key than it saw for a clone of this node.
@@ -26,68 +26,61 @@ impl Keep {
         Ok(Self {
             path,
             identity: Identity::new(file.credentials.clone())?,
-            file: Mutex::new(file),
+            file: Mutex::new(Arc::new(file)),
             turn: tokio::sync::Mutex::default(),
         })
     }
 
-    /// This node.
-    pub(super) fn node(&self) -> NodeId {
-        self.identity.subject().node
+    /// What the key file holds now.
+    pub(super) fn file(&self) -> Arc<KeyFile> {
+        self.lock().clone()
     }
 
-    /// Its name in the cluster.
+    /// This node's name in the cluster.
     pub(super) fn name(&self) -> String {
-        self.read(|file| file.name.clone())
+        self.file().name.clone()
     }
 
-    /// What the key file holds, as `look` reads it.
-    pub(super) fn read<T>(&self, look: impl FnOnce(&KeyFile) -> T) -> T {
-        look(&self.lock())
-    }
-
-    /// Writes the file with another one of its parts; where that fails, the part of before stays.
-    pub(super) fn exchange<T>(
-        &self,
-        part: impl Fn(&mut KeyFile) -> &mut T,
-        new: T,
-    ) -> Result<(), StoreError> {
-        self.write(&mut self.lock(), part, new)
-    }
-
-    fn write<T>(
-        &self,
-        file: &mut KeyFile,
-        part: impl Fn(&mut KeyFile) -> &mut T,
-        new: T,
-    ) -> Result<(), StoreError> {
-        let old = std::mem::replace(part(file), new);
-        let saved = file.save(&self.path);
-        if saved.is_err() {
-            *part(file) = old;
+    /// Changes the key file: first on disk, then for every new handshake. Where it cannot be written, nothing changes.
+    pub(super) fn update(&self, change: impl FnOnce(&mut KeyFile)) -> Result<(), ProgramError> {
+        let mut file = self.lock();
+        let mut new = KeyFile::clone(&file);
+        change(&mut new);
+        new.save(&self.path)?;
+        let old = std::mem::replace(&mut *file, Arc::new(new));
+        if !Arc::ptr_eq(&old.credentials, &file.credentials) {
+            self.identity.replace(file.credentials.clone())?;
         }
-        saved
+        Ok(())
     }
 
     /// Takes up credentials.
     pub(super) fn renew(&self, credentials: Credentials) -> Result<(), ProgramError> {
-        self.take_up(|_| credentials)
+        self.update(|file| file.credentials = credentials.into())
     }
 
     /// Trusts these roots from now on; key and certificate stay.
     pub(super) fn trust(&self, bundle: Bundle) -> Result<(), ProgramError> {
-        self.take_up(|credentials| credentials.with_bundle(bundle))
+        self.update(|file| file.credentials = file.credentials.with_bundle(bundle).into())
     }
 
-    /// First on disk, then in every new handshake.
-    fn take_up(&self, next: impl FnOnce(&Credentials) -> Credentials) -> Result<(), ProgramError> {
-        let mut file = self.lock();
-        let new = Arc::new(next(&file.credentials));
-        self.write(&mut file, |file| &mut file.credentials, new.clone())?;
-        Ok(self.identity.replace(new)?)
+    /// Keeps where the managers are reached, for a start at which no store tells.
+    pub(super) fn remember(&self, managers: &[ManagerAddress]) -> Result<(), ProgramError> {
+        match self.file().managers == managers {
+            true => Ok(()),
+            false => self.update(|file| file.managers = managers.to_vec()),
+        }
     }
 
-    fn lock(&self) -> MutexGuard<'_, KeyFile> {
+    /// Whether the certificate is to be renewed by now. Each has a time of its own, which its key gives.
+    pub(super) fn is_due(&self, now_ms: i64) -> bool {
+        let current = self.identity.current();
+        let (key, certificate) = (current.key.key_id(), &current.certificate);
+        let jitter = u64::from_le_bytes(key.as_bytes().first_chunk().copied().unwrap_or_default());
+        now_ms >= renewal::due_at(certificate.not_before_ms(), certificate.not_after_ms(), jitter)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Arc<KeyFile>> {
         self.file.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,16 +1,25 @@
-//! What a manager is given from outside: its disk, clocks and random source.
+//! What a manager is given from outside: its disk, clocks and random source. Also the layout of its data folder.
 
-use std::fmt;
-use std::io;
-use std::path::PathBuf;
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, io};
 
-use bulkhead_identity::seam::{Clock, Entropy, SystemClock, SystemEntropy};
+use anyhow::{Context as _, anyhow};
+use bulkhead_identity::Unswapped;
+use bulkhead_identity::seam::{Clock, Entropy, EntropyError, SystemClock, SystemEntropy, random};
+use bulkhead_identity::store::{ManagerPart, StandbyPart};
+use bulkhead_proto::wire::NodeDescription;
+use bulkhead_proto::{MemberId, NodeId};
+use bulkhead_raft::encryption::{DataKeys, Sealing};
 use bulkhead_raft::file_system::{FileSystem, RealFileSystem};
 use bulkhead_raft::runtime::Blocking;
-use bulkhead_raft::{Replica, Timing, log_store};
+use bulkhead_raft::state::{LEVEL, State};
+use bulkhead_raft::store::Store;
+use bulkhead_raft::{Member, Replica, Timing, log_store};
 
 use super::error::ProgramError;
+use crate::key_ring::KeyRing;
 
 /// Told of each replica that starts.
 #[derive(Clone)]
@@ -64,16 +73,86 @@ impl Machine {
 
     /// The folder of log and snapshot. Each epoch has its own, so that the key file alone says which one counts: a
     /// crash leaves the old epoch or the new one, whole.
-    pub(super) fn store(&self, epoch: u64) -> PathBuf {
+    pub(super) fn store_folder(&self, epoch: u64) -> PathBuf {
         match epoch {
             1 => self.data.join("raft"),
             epoch => self.data.join(format!("raft-{epoch}")),
         }
     }
 
+    /// The store that a key file speaks of, under its keys.
+    pub(super) fn store(&self, part: &ManagerPart) -> Store {
+        Store {
+            fs: self.fs.clone(),
+            folder: self.store_folder(part.epoch),
+            sealing: Sealing {
+                keys: Arc::new(DataKeys::new(&part.data_key, part.former_data_key.as_deref())),
+                store: part.store,
+                cluster_epoch: part.epoch,
+                member: part.member.0,
+            },
+            entropy: self.entropy.clone(),
+            log: self.log.clone(),
+        }
+    }
+
+    /// Makes a store that begins with this state, and whose only voter is `node`, for a key file that is yet to be saved. A store
+    /// that an earlier try left is removed: no key file ever spoke of it.
+    pub(super) async fn plant(
+        &self,
+        part: &mut ManagerPart,
+        node: NodeId,
+        state: State,
+    ) -> anyhow::Result<()> {
+        let record = state.node(node).context("the state does not list this manager")?;
+        part.member = MemberId(record.member_id);
+        part.epoch = state.cluster().context("the state has no cluster")?.epoch;
+        part.made = true;
+        self.remove_store(part.epoch)?;
+        let (store, address) = (self.store(part), part.advertise.clone());
+        let plant = move || Ok(store.plant(&state, Member { node, address }));
+        Ok(self.blocking.run(plant).await??)
+    }
+
     /// Removes the store of an epoch, if there is one.
     pub(super) fn remove_store(&self, epoch: u64) -> io::Result<()> {
-        self.fs.remove_folder(&self.store(epoch))
+        self.fs.remove_folder(&self.store_folder(epoch))
+    }
+
+    /// What a new manager keeps: a store that is nobody's yet, and keys that nobody else has.
+    pub(super) fn new_part(
+        &self,
+        member: MemberId,
+        epoch: u64,
+        place: StandbyPart,
+    ) -> Result<ManagerPart, EntropyError> {
+        Ok(ManagerPart {
+            member,
+            epoch,
+            store: random(&*self.entropy)?,
+            made: false,
+            data_key: self.new_key()?,
+            former_data_key: None,
+            envelope_key: self.new_key()?,
+            listen: place.listen,
+            advertise: place.advertise,
+        })
+    }
+
+    /// What the same manager keeps for another store, which is not made yet: its envelope key and its addresses stay.
+    pub(super) fn next_part(&self, part: &ManagerPart) -> Result<ManagerPart, EntropyError> {
+        let mut next = self.new_part(part.member, part.epoch, place_of(part))?;
+        next.envelope_key = part.envelope_key.clone();
+        Ok(next)
+    }
+
+    pub(super) fn new_key(&self) -> Result<Unswapped<[u8; 32]>, EntropyError> {
+        Unswapped::filled(|key| self.entropy.fill(key))
+    }
+
+    /// The key ring as this manager's envelope key opens it.
+    pub(super) fn key_ring(&self, node: NodeId, part: &ManagerPart) -> KeyRing {
+        KeyRing::new(node, part.envelope_key.clone(), self.entropy.clone())
     }
 
     /// What this manager remembers of the others' stores.
@@ -81,16 +160,13 @@ impl Machine {
         self.data.join("members")
     }
 
-    /// The place of a store that was lost: what is left of it, for whoever looks for the reason. Its key is gone.
-    pub(super) fn damaged(&self) -> PathBuf {
-        self.data.join("raft-damaged")
-    }
-
-    /// Puts the store of an epoch aside, in the place of the one that was put there before.
-    pub(super) fn put_aside(&self, epoch: u64) -> io::Result<()> {
-        let aside = self.damaged();
+    /// Puts what is left of a lost store aside, for whoever looks for the reason, and says where. It takes the place of the one
+    /// that was put there before.
+    pub(super) fn put_aside(&self, epoch: u64) -> io::Result<PathBuf> {
+        let aside = self.data.join("raft-damaged");
         self.fs.remove_folder(&aside)?;
-        self.fs.rename_folder(&self.store(epoch), &aside)
+        self.fs.rename_folder(&self.store_folder(epoch), &aside)?;
+        Ok(aside)
     }
 
     /// A join that waits for approval.
@@ -132,16 +208,42 @@ impl Machine {
         }
     }
 
-    pub(super) fn now_ms(&self) -> i64 {
-        self.clock.now_ms()
+    /// The key file here is a worker's or an operator's.
+    pub(super) fn not_a_manager(&self) -> ProgramError {
+        let data = self.data.display();
+        ProgramError::Configuration(anyhow!(
+            "the key file in {data} is not a manager's; use another --data"
+        ))
     }
+}
 
-    /// The data folder fails.
-    pub(super) fn unusable(&self, source: io::Error) -> ProgramError {
-        ProgramError::Folder {
-            path: self.data.clone(),
-            source,
-        }
+/// Where a manager listens, and where others reach it.
+pub(super) fn place_of(part: &ManagerPart) -> StandbyPart {
+    let (listen, advertise) = (part.listen.clone(), part.advertise.clone());
+    StandbyPart { listen, advertise }
+}
+
+/// The data folder, or this path in it, fails.
+pub(super) fn unusable(path: &Path, error: io::Error) -> ProgramError {
+    let (path, error) = (path.display(), anyhow!(error));
+    ProgramError::Disk(error.context(format!(
+        "cannot use the data folder {path}; check that it exists and belongs to this program's user"
+    )))
+}
+
+/// This machine, as `node inspect` shows it. It guards nothing.
+pub(super) fn describe() -> NodeDescription {
+    let system = nix::sys::utsname::uname().ok();
+    let text = |part: Option<&OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
+    NodeDescription {
+        hostname: text(system.as_ref().map(|it| it.nodename())),
+        architecture: std::env::consts::ARCH.to_owned(),
+        operating_system: text(system.as_ref().map(|it| it.sysname())),
+        kernel: text(system.as_ref().map(|it| it.release())),
+        cpu_millis: std::thread::available_parallelism().map_or(0, |cores| cores.get() as u64 * 1_000),
+        program_version: env!("CARGO_PKG_VERSION").to_owned(),
+        level: LEVEL,
+        ..Default::default()
     }
 }
 

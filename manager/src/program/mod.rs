@@ -2,55 +2,48 @@
 //! then on, also after each restart.
 
 mod acquaintances;
-mod admission;
+mod ask;
 mod begin;
-mod by_key;
 pub(crate) mod common;
 mod demotion;
-mod description;
 mod error;
 mod join;
 mod keep;
-mod leaving;
 mod local;
 mod machine;
 mod member;
-mod offline;
-mod record;
 mod recover;
-mod renewal;
-mod reseal;
 mod stage;
 mod standby;
 mod take_back;
 pub(crate) mod tasks;
-mod trust;
+mod upkeep;
+mod voting;
 
-use std::future::Future;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bulkhead_identity::join::Attempts;
 use bulkhead_identity::local::{self as socket, LocalConnection};
 use bulkhead_identity::one_message::OneMessage;
-use bulkhead_identity::process;
 use bulkhead_identity::store::{KeyFile, StoreError};
-use bulkhead_identity::{UnlockKey, UnlockKeyError};
+use bulkhead_identity::{UnlockKey, UnlockKeyError, process};
 use bulkhead_proto::Role;
 use bulkhead_raft::transport::RolledBack;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tonic::transport::Server;
 use zeroize::Zeroizing;
 
-use self::local::LocalService;
+use self::machine::unusable;
 use self::member::Member;
-use self::stage::{Stage, Stages};
+use self::stage::Stage;
 use self::standby::Standby;
 use self::tasks::Tasks;
 use crate::refusal::chain;
@@ -86,28 +79,13 @@ pub(crate) struct Program {
     machine: Machine,
     /// What it joins as: a manager or a standby.
     role: Role,
-    stage: Arc<Stages>,
+    stage: Mutex<Stage>,
     attempts: Attempts,
-    work: Work,
+    /// Work that the program owns, and waits for when it ends.
+    work: TaskTracker,
     stop: CancellationToken,
     /// Why the program must end.
     failed: mpsc::Sender<ProgramError>,
-}
-
-/// Work that the program owns and ends with it.
-struct Work(Mutex<JoinSet<()>>);
-
-impl Work {
-    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let mut set = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        while set.try_join_next().is_some() {} // what ended is forgotten
-        set.spawn(work);
-    }
-
-    async fn end(&self) {
-        let mut set = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
-        while set.join_next().await.is_some() {}
-    }
 }
 
 /// Runs a manager until `stop`.
@@ -123,27 +101,26 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ProgramE
 /// # Errors
 /// [`ProgramError`], with its exit code.
 pub async fn run_on(machine: Machine, config: Config, stop: CancellationToken) -> Result<(), ProgramError> {
-    let incoming =
-        socket::listen(&config.socket, process::Program::Manager).map_err(|source| match source.kind() {
-            std::io::ErrorKind::AddrInUse => ProgramError::InUse(config.data.clone()),
-            _ => ProgramError::Socket {
-                path: config.socket.clone(),
-                source,
-            },
-        })?;
+    let incoming = socket::listen(&config.socket, process::Program::Manager).map_err(|error| {
+        let what = format!("cannot listen on the local socket {}", config.socket.display());
+        match error.kind() {
+            io::ErrorKind::AddrInUse => ProgramError::InUse(config.data.clone()),
+            _ => ProgramError::Configuration(anyhow::Error::new(error).context(what)),
+        }
+    })?;
     let (failed, mut failures) = mpsc::channel(4);
     let attempts = Attempts::kept(&machine.joining(), config.role);
     let program = Arc::new(Program {
         machine,
         role: config.role,
-        stage: Arc::new(Stages::new()),
+        stage: Mutex::new(Stage::Empty(String::new())),
         attempts,
-        work: Work(Mutex::default()),
+        work: TaskTracker::new(),
         stop: stop.clone(),
         failed,
     });
     resume(&program, config.unlock_key_file.as_deref()).await?;
-    if matches!(program.stage.view(), Stage::Empty { .. }) {
+    if matches!(program.stage(), Stage::Empty(_)) {
         program.work.spawn(join::by_itself(program.clone(), config.join));
     } else {
         // It ended between the key file and the end of its wait.
@@ -157,7 +134,8 @@ pub async fn run_on(machine: Machine, config: Config, stop: CancellationToken) -
         error = failures.recv() => error.map_or(Ok(()), Err),
     };
     stop.cancel();
-    program.work.end().await;
+    program.work.close();
+    program.work.wait().await;
     ended
 }
 
@@ -187,7 +165,7 @@ async fn resume(program: &Arc<Program>, unlock_key_file: Option<&Path>) -> Resul
                 unlock_key = locked.generation,
                 "locked: `bulkhead cluster unlock`"
             );
-            program.stage.is(Stage::Locked(locked));
+            *program.stage_mut() = Stage::Locked(locked);
             Ok(())
         }
         Err(error) => Err(error.into()),
@@ -196,7 +174,7 @@ async fn resume(program: &Arc<Program>, unlock_key_file: Option<&Path>) -> Resul
 
 fn read_unlock_key(path: &Path) -> Result<UnlockKey, String> {
     let text = read_text(path).map_err(|error| match error.kind() {
-        std::io::ErrorKind::NotFound => "the file is missing".to_owned(),
+        io::ErrorKind::NotFound => "the file is missing".to_owned(),
         _ => format!("the file cannot be read: {error}"),
     })?;
     match text.trim() {
@@ -206,8 +184,7 @@ fn read_unlock_key(path: &Path) -> Result<UnlockKey, String> {
 }
 
 /// The text of a file with a secret in it.
-fn read_text(path: &Path) -> std::io::Result<Zeroizing<String>> {
-    use std::io::Read as _;
+fn read_text(path: &Path) -> io::Result<Zeroizing<String>> {
     let mut text = Zeroizing::new(String::new());
     let file = std::fs::File::open(path)?;
     file.take(TEXT_FILE_BYTES).read_to_string(&mut text)?;
@@ -227,9 +204,15 @@ enum End {
 }
 
 impl Program {
-    /// The program ends with this.
+    /// The program ends with this, unless it was asked to stop before.
     fn fail(&self, error: ProgramError) {
         let _ending = self.failed.try_send(error); // a full queue has a reason to end already
+    }
+
+    /// Removes all that is of its cluster: the program may enter one again.
+    fn forget_cluster(&self) {
+        let detail = self.machine.forget();
+        *self.stage_mut() = Stage::Empty(detail);
     }
 
     /// Goes on as the member or standby that the key file says.
@@ -239,7 +222,7 @@ impl Program {
                 Role::Standby => Stage::Standby(self.stand_by(keys)?),
                 Role::Manager | Role::Worker | Role::Operator => Stage::Member(self.go_on(keys).await?),
             };
-            self.stage.is(stage);
+            *self.stage_mut() = stage;
             Ok(())
         }
         .boxed()
@@ -259,21 +242,21 @@ impl Program {
         };
         let joining = member.clone();
         self.work
-            .spawn(async move { admission::become_voter(&joining).await });
+            .spawn(async move { voting::become_voter(&joining).await });
         Ok(member)
     }
 
     /// Starts as a member and looks after it until the program ends.
     async fn start(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Member>, ProgramError> {
-        let local = LocalService::new(self.clone());
         let (end, ends) = mpsc::channel(1);
-        let (member, mut tasks) = Member::start(self.machine.clone(), keys, local, end).await?;
+        let (member, mut tasks) = Member::start(self, keys, end).await?;
         tracing::info!(node.id = %member.node, raft.member = member.replica.member(), "a member of the cluster");
-        let (own, stop) = (|| member.clone(), tasks.stop());
-        tasks.spawn("renewal", renewal::follow(own(), stop.clone()));
-        tasks.spawn("trust", trust::follow(own(), stop.clone()));
-        tasks.spawn("resealing", reseal::follow(own(), stop.clone()));
-        tasks.spawn("demotion", demotion::follow(own(), stop));
+        let own = || member.clone();
+        tasks.spawn("the memory of the others' stores", upkeep::remember_stores(own()));
+        tasks.spawn("renewal", upkeep::renew_in_time(own()));
+        tasks.spawn("trust", upkeep::follow_trust(own()));
+        tasks.spawn("resealing", upkeep::reseal_when_asked(own()));
+        tasks.spawn("demotion", demotion::follow(own()));
         self.work.spawn(self.clone().look_after(own(), tasks, ends));
         Ok(member)
     }
@@ -295,56 +278,50 @@ impl Program {
         };
         if let End::RolledBack(_) = end {
             let detail = "its store was put back from a copy: it asks to be taken back".to_owned();
-            self.stage.is(Stage::Entering { detail });
+            *self.stage_mut() = Stage::Entering(detail);
         }
         if !matches!(end, End::Left | End::Demoted) && member.leading().is_some() {
             member.replica.hand_over(None).await;
             // Before the others are not heard any more: a caller would otherwise wait for as long as the end takes.
             member.replica.settled(SETTLE).await;
         }
-        let stopping = self.stop.is_cancelled();
         tasks.end().await;
         member.replica.shutdown().await;
-        let lock = member.keep.read(|file| file.lock.clone());
+        let lock = member.keep.file().lock.clone();
         drop(member); // its store is let go
-        match self.clone().after(end, lock.as_ref()).await {
-            // Whatever was asked to end by the stop may be seen here first.
-            Err(ProgramError::Stopped(_) | ProgramError::Piece(_)) if stopping => {}
-            Err(error) => self.fail(error),
-            Ok(()) => {}
+        if let Err(error) = self.clone().after(end, lock.as_ref()).await {
+            self.fail(error);
         }
     }
 
     /// What this program does once its member ended.
     async fn after(self: Arc<Self>, end: End, lock: Option<&UnlockKey>) -> Result<(), ProgramError> {
         let machine = &self.machine;
+        let keys = || KeyFile::open(&machine.keys(), lock);
         let keys = match end {
             End::Stop => return Ok(()),
             End::Failure(error) => return Err(error),
             End::Left => {
-                self.stage.left(&machine.forget());
+                self.forget_cluster();
                 return Ok(());
             }
             // The manager's key file gives way to the standby's; its store goes with the first step as one.
             End::Demoted => {
                 let keys = KeyFile::load(&machine.next_keys())?;
                 let renamed = std::fs::rename(machine.next_keys(), machine.keys());
-                renamed.map_err(|source| machine.unusable(source))?;
+                renamed.map_err(|error| unusable(&machine.data, error))?;
                 keys
             }
             End::Recover(order) => {
-                if let Err(error) = recover::rebuild(machine, &order, lock).await {
+                if let Err(error) = recover::rebuild(machine, &order, keys()?).await {
                     tracing::error!(
-                        error = format!("{error:#}"),
+                        error = chain(&*error),
                         "not recovered; this manager is what it was"
                     );
                 }
-                KeyFile::open(&machine.keys(), lock)?
+                keys()?
             }
-            End::RolledBack(found) => {
-                let keys = KeyFile::open(&machine.keys(), lock)?;
-                take_back::take_back(machine, keys, found.to_string()).await?
-            }
+            End::RolledBack(found) => take_back::take_back(machine, keys()?, found.to_string()).await?,
         };
         self.go_on_as(keys).await
     }
@@ -352,18 +329,14 @@ impl Program {
     /// Waits as a standby until the program ends, it is promoted, or it left.
     fn stand_by(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<Standby>, ProgramError> {
         let standby = Arc::new(Standby::new(self.machine.clone(), keys)?);
-        tracing::info!(node.id = %standby.keep.node(), "a standby of the cluster");
+        tracing::info!(node.id = %standby.keep.identity.subject().node, "a standby of the cluster");
         let (program, waiting) = (self.clone(), standby.clone());
         self.work.spawn(async move {
-            let promoted = tokio::select! {
-                biased;
-                () = program.stop.cancelled() => return,
-                promoted = waiting.run() => promoted,
-            };
-            match promoted {
-                None => program.stage.left(&program.machine.forget()),
-                Some(keys) => {
-                    if let Err(error) = program.clone().go_on_as(keys).await {
+            match program.stop.run_until_cancelled(Box::pin(waiting.run())).await {
+                None => {}
+                Some(None) => program.forget_cluster(),
+                Some(Some(promoted)) => {
+                    if let Err(error) = program.clone().go_on_as(promoted).await {
                         program.fail(error);
                     }
                 }
@@ -376,14 +349,14 @@ impl Program {
 /// Hands each local connection to whoever serves it now: the member with its whole API, or the program alone.
 async fn serve_local(
     program: Arc<Program>,
-    mut incoming: impl Stream<Item = std::io::Result<LocalConnection>> + Unpin + Send + 'static,
+    mut incoming: impl Stream<Item = io::Result<LocalConnection>> + Unpin + Send + 'static,
 ) {
     let (waiting, connections) = mpsc::channel(BACKLOG);
     let server = Server::builder()
         .layer(OneMessage)
-        .add_service(LocalService::new(program.clone()).into_server())
+        .add_service(local::server(&program))
         .serve_with_incoming_shutdown(
-            ReceiverStream::new(connections).map(Ok::<_, std::io::Error>),
+            ReceiverStream::new(connections).map(Ok::<_, io::Error>),
             program.stop.clone().cancelled_owned(),
         );
     program.work.spawn(async move {
@@ -391,18 +364,10 @@ async fn serve_local(
             tracing::error!(error = chain(&error), "the local server failed");
         }
     });
-    loop {
-        let connection = tokio::select! {
-            biased;
-            () = program.stop.cancelled() => return,
-            connection = incoming.next() => connection,
-        };
-        let Some(Ok(connection)) = connection else { return };
-        let server = match program.stage.view() {
+    while let Some(Some(Ok(connection))) = program.stop.run_until_cancelled(incoming.next()).await {
+        let server = match program.stage() {
             Stage::Member(member) => member.local.clone(),
-            Stage::Empty { .. } | Stage::Entering { .. } | Stage::Locked(_) | Stage::Standby(_) => {
-                waiting.clone()
-            }
+            Stage::Empty(_) | Stage::Entering(_) | Stage::Locked(_) | Stage::Standby(_) => waiting.clone(),
         };
         // A caller that finds the queue full is turned away; it tries again.
         let _full = server.try_send(connection);

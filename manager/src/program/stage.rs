@@ -1,110 +1,94 @@
 //! Where a manager program stands: in no cluster, entering one, locked, a member, or a standby.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::mem::discriminant;
+use std::sync::{Arc, MutexGuard, PoisonError};
 
 use bulkhead_identity::store::Locked;
+use bulkhead_proto::Code;
+use tonic::Status;
 
+use super::Program;
 use super::member::Member;
 use super::standby::Standby;
+use crate::refusal::unmet;
 
-/// Where it stands.
+/// Where it stands. The texts are details for its status.
 #[derive(Clone)]
 pub(super) enum Stage {
-    Empty { detail: String },
-    Entering { detail: String },
+    Empty(String),
+    Entering(String),
     Locked(Box<Locked>),
     Member(Arc<Member>),
     Standby(Arc<Standby>),
 }
 
-/// One program's stage. Only one entry is under way at a time.
-pub(super) struct Stages(Mutex<Stage>);
-
-impl Stages {
-    pub(super) fn new() -> Self {
-        Stages(Mutex::new(Stage::Empty {
-            detail: String::new(),
-        }))
+impl Stage {
+    /// What a caller hears who asks for something that cannot be done in this stage.
+    pub(super) fn in_the_way(&self) -> Status {
+        match self {
+            Stage::Locked(_) => unmet(
+                Code::Locked,
+                "this manager waits for its unlock key",
+                "`bulkhead cluster unlock`; where the key is lost for good: `bulkhead cluster leave --force`, and join again",
+            ),
+            Stage::Entering(_) => unmet(
+                Code::NotReady,
+                "this manager is entering a cluster now",
+                "wait for it; a wait for approval ends with `bulkhead node approve` or `node reject` at the cluster",
+            ),
+            Stage::Empty(_) | Stage::Member(_) | Stage::Standby(_) => unmet(
+                Code::AlreadyMember,
+                "this manager is in a cluster already",
+                "`bulkhead cluster leave` first, or use another data folder",
+            ),
+        }
     }
+}
 
+impl Program {
     /// The stage, as it is now.
-    pub(super) fn view(&self) -> Stage {
-        self.lock().clone()
+    pub(super) fn stage(&self) -> Stage {
+        self.stage_mut().clone()
     }
 
-    /// Begins to enter a cluster; what stands instead where that is not possible.
-    pub(super) fn enter(self: &Arc<Self>) -> Result<Entering, Stage> {
-        let otherwise = Stage::Empty {
-            detail: "the last try to enter a cluster failed; the log says why".to_owned(),
-        };
-        self.enter_from(|stage| matches!(stage, Stage::Empty { .. }), otherwise)
+    pub(super) fn stage_mut(&self) -> MutexGuard<'_, Stage> {
+        self.stage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins to start a member that waited for its unlock key.
-    pub(super) fn unlock(self: &Arc<Self>, locked: Box<Locked>) -> Result<Entering, Stage> {
-        self.enter_from(|stage| matches!(stage, Stage::Locked(_)), Stage::Locked(locked))
+    /// Begins to enter a cluster, from none.
+    pub(super) fn enter(self: &Arc<Self>) -> Result<Entering, Status> {
+        let failed = "the last try to enter a cluster failed; the log says why";
+        self.enter_from(Stage::Empty(failed.to_owned()))
     }
 
-    fn enter_from(
-        self: &Arc<Self>,
-        may: impl Fn(&Stage) -> bool,
-        otherwise: Stage,
-    ) -> Result<Entering, Stage> {
-        let mut stage = self.lock();
-        if !may(&stage) {
-            return Err(stage.clone());
+    /// Begins an entry if the program is in a stage of this kind, so that only one is under way at a time. Where the entry fails,
+    /// the program falls back to `from`.
+    pub(super) fn enter_from(self: &Arc<Self>, from: Stage) -> Result<Entering, Status> {
+        let mut stage = self.stage_mut();
+        if discriminant(&*stage) != discriminant(&from) {
+            return Err(stage.in_the_way());
         }
-        *stage = Stage::Entering {
-            detail: String::new(),
-        };
-        Ok(Entering {
-            stages: self.clone(),
-            otherwise: Some(otherwise),
-        })
-    }
-
-    /// How far an entry that is under way came.
-    pub(super) fn entering(&self, now: String) {
-        if let Stage::Entering { detail } = &mut *self.lock() {
-            *detail = now;
-        }
-    }
-
-    /// The program is this now, whatever it was.
-    pub(super) fn is(&self, stage: Stage) {
-        *self.lock() = stage;
-    }
-
-    /// The member is no more: the program may enter a cluster again.
-    pub(super) fn left(&self, detail: &str) {
-        *self.lock() = Stage::Empty {
-            detail: detail.to_owned(),
-        };
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Stage> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *stage = Stage::Entering(String::new());
+        let program = self.clone();
+        Ok(Entering { program, next: from })
     }
 }
 
 /// An entry under way; dropped before it is done, the program stands where it stood.
 pub(super) struct Entering {
-    stages: Arc<Stages>,
-    /// Where the program stands when it is dropped; nothing once it ended well.
-    otherwise: Option<Stage>,
+    program: Arc<Program>,
+    /// Where the program stands once this is dropped.
+    next: Stage,
 }
 
 impl Entering {
     pub(super) fn done(mut self, stage: Stage) {
-        *self.stages.lock() = stage;
-        self.otherwise = None;
+        self.next = stage;
     }
 }
 
 impl Drop for Entering {
     fn drop(&mut self) {
-        if let Some(otherwise) = self.otherwise.take() {
-            *self.stages.lock() = otherwise;
-        }
+        *self.program.stage_mut() = self.next.clone();
     }
 }

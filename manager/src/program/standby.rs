@@ -6,31 +6,27 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bulkhead_identity::acquaintance::{Acquaintance, Believed};
+use bulkhead_identity::acquaintance::Acquaintance;
 use bulkhead_identity::follow::{Due, Renewal, Told, due};
 use bulkhead_identity::seam::random;
 use bulkhead_identity::store::{KeyFile, StandbyPart};
-use bulkhead_identity::{Bundle, Identity, UnlockKey, tls};
-use bulkhead_proto::wire::{
-    AttendRequest, AttendResponse, Role as WireRole, WithdrawRequest, dispatcher_client::DispatcherClient,
-};
+use bulkhead_identity::{Bundle, UnlockKey};
+use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
+use bulkhead_proto::wire::{AttendRequest, AttendResponse, Role, WithdrawRequest};
 use bulkhead_proto::{KeyId, MemberId, limits};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::begin::new_part;
-use super::by_key::{self, Whom};
+use super::ask::{self, ALONE, RENEWAL, Whom, first_of};
 use super::error::ProgramError;
 use super::keep::Keep;
-use super::machine::Machine;
-use super::renewal::{self, first_of};
+use super::machine::{Machine, unusable};
+use crate::refusal::chain;
 
 /// One call. A manager that says nothing is left for the next one.
 const CALL: Duration = Duration::from_secs(3);
-/// A standby that no manager takes for this long asks whether its certificate is the reason.
-const ALONE: Duration = Duration::from_secs(5);
 /// What the cluster wants, and could not be done, is tried again after this.
 const RETRY: Duration = Duration::from_secs(2);
 
@@ -49,10 +45,8 @@ pub(super) struct Standby {
 impl Standby {
     /// A standby of this key file. What an earlier life as a manager left goes first.
     pub(super) fn new(machine: Machine, keys: KeyFile) -> Result<Self, ProgramError> {
-        let Some(place) = keys.standby.clone() else {
-            return Err(ProgramError::NotAManager(machine.data));
-        };
-        machine.clear().map_err(|source| machine.unusable(source))?;
+        let place = keys.standby.clone().ok_or_else(|| machine.not_a_manager())?;
+        machine.clear().map_err(|error| unusable(&machine.data, error))?;
         Ok(Standby {
             keep: Keep::new(machine.keys(), keys)?,
             place,
@@ -87,43 +81,40 @@ impl Standby {
                         Err(error) => {
                             tries_from = now + RETRY;
                             tracing::warn!(
-                                error = format!("{error:#}"),
+                                error = chain(&*error),
                                 "what the cluster wants could not be done"
                             );
                         }
                     }
                 }
                 None if last.elapsed() > ALONE && now >= not_before => {
-                    let Believed { managers, expect } = self.believed().await;
-                    let managers = managers.into_iter().map(|it| (it.address, expect.clone()));
-                    let managers: Vec<Whom> = managers.collect();
-                    let back = by_key::take_up(&self.keep, &managers, &*self.machine.entropy).await;
-                    not_before = Instant::now() + back.map_or_else(|not| not.wait, |()| by_key::UNDECIDED);
+                    let managers = self.believed().await;
+                    let back = ask::come_back(&self.keep, &managers, &*self.machine.entropy).await;
+                    not_before = ask::next_try(&back);
                 }
                 None => {}
             }
-            tokio::select! {
-                biased;
-                () = self.left.cancelled() => return None,
-                () = sleep(limits::WORKER_HEARTBEAT) => {}
-            }
+            self.left
+                .run_until_cancelled(sleep(limits::WORKER_HEARTBEAT))
+                .await?;
         }
     }
 
     /// Asks the cluster to list this node no more.
     pub(super) async fn withdraw(&self) -> Result<(), Status> {
-        let (mut last, mut asked) = (Status::unavailable("no manager answers"), false);
-        for manager in self.managers().await {
+        let mut last = Status::unavailable("no manager answers");
+        for (asked_before, manager) in self.managers().await.into_iter().enumerate() {
             let random = random::<16>(&*self.machine.entropy);
             let request_id = random.map_err(|_| Status::internal("no random bytes"))?.to_vec();
             match timeout(CALL, client(manager).withdraw(WithdrawRequest { request_id })).await {
                 Ok(Ok(_)) => return Ok(()),
                 // Listed no more: the one before did it, and its answer was lost.
-                Ok(Err(status)) if asked && status.code() == tonic::Code::PermissionDenied => return Ok(()),
+                Ok(Err(status)) if asked_before > 0 && status.code() == tonic::Code::PermissionDenied => {
+                    return Ok(());
+                }
                 Ok(Err(status)) => last = status,
                 Err(_) => {}
             }
-            asked = true;
         }
         Err(last)
     }
@@ -132,18 +123,15 @@ impl Standby {
     async fn attend(&self, line: &mut Option<(KeyId, Channel)>) -> Option<AttendResponse> {
         let current = self.keep.identity.current();
         let key = current.key.key_id();
-        let ask = |manager: Channel| {
+        let ask = |manager: Channel| async {
             let trusts = current.bundle.key_ids();
-            async move {
-                let answer = client(manager.clone()).attend(AttendRequest { trusts }).await?;
-                Ok((manager, answer.into_inner()))
-            }
+            let answer = client(manager.clone()).attend(AttendRequest { trusts }).await;
+            answer.map(|answer| (manager, answer.into_inner()))
         };
         // A new certificate is seen with a new connection.
         let standing = line
             .take()
-            .filter(|(of, _)| *of == key)
-            .map(|(_, manager)| manager);
+            .and_then(|(of, manager)| (of == key).then_some(manager));
         let mut answered = first_of(standing.into_iter().collect(), CALL, ask).await;
         if answered.is_err() {
             answered = first_of(self.managers().await, CALL, ask).await;
@@ -156,9 +144,9 @@ impl Standby {
 
     /// Does what the cluster wants, for which it may ask a manager if it `may_ask`. Gives the key file of the manager that it is by that.
     async fn follow(&self, answer: &AttendResponse, may_ask: bool) -> anyhow::Result<Option<KeyFile>> {
-        let (keep, managers) = (&self.keep, &answer.managers);
-        if !managers.is_empty() && keep.read(|file| file.managers != *managers) {
-            keep.exchange(|file| &mut file.managers, managers.clone())?;
+        let (keep, node, managers) = (&self.keep, self.keep.identity.subject().node, &answer.managers);
+        if !managers.is_empty() {
+            keep.remember(managers)?;
         }
         let told = Told {
             roots: &answer.roots,
@@ -169,24 +157,20 @@ impl Standby {
             keep.trust(Bundle::from_ders(answer.roots.clone())?)?;
             tracing::info!(target: "audit", "this standby trusts other roots now");
         }
-        let current = keep.identity.current();
         // A promotion whose certificate got lost on the way is asked for again: then the record says manager already.
-        let promoted = [answer.wanted_role(), answer.role()].contains(&WireRole::Manager);
-        let renews = renewal::is_due(&current, self.machine.now_ms()) || due(&current, &told).is_some();
+        let promoted = [answer.wanted_role(), answer.role()].contains(&Role::Manager);
+        let renews =
+            keep.is_due(self.machine.clock.now_ms()) || due(&keep.identity.current(), &told).is_some();
         if !may_ask || !(promoted || renews) {
             return Ok(None);
         }
-        let role = if promoted {
-            WireRole::Manager
-        } else {
-            WireRole::Standby
-        };
+        let role = if promoted { Role::Manager } else { Role::Standby };
         let question = Renewal::new(&*self.machine.entropy)?.of_role(role);
-        let ask = |manager| async { Ok(question.ask_whole(manager).await?) };
-        let (credentials, answer) = first_of(self.managers().await, renewal::CALL, ask).await?;
+        let ask = |manager| question.ask_whole(manager);
+        let (credentials, answer) = first_of(self.managers().await, RENEWAL, ask).await?;
         if !promoted {
             keep.renew(credentials)?;
-            tracing::info!(target: "audit", node = %keep.node(), "certificate renewed");
+            tracing::info!(target: "audit", %node, "certificate renewed");
             return Ok(None);
         }
         let (member, place) = (MemberId(answer.member_id), self.place.clone());
@@ -194,43 +178,32 @@ impl Standby {
             credentials: credentials.into(),
             name: keep.name(),
             managers: managers.clone(),
-            manager: Some(new_part(&self.machine, member, answer.epoch, place)?),
+            manager: Some(self.machine.new_part(member, answer.epoch, place)?),
             standby: None,
             // Under autolock nothing of a manager is ever on its disk in the clear.
             lock: UnlockKey::from_bytes(answer.unlock_generation, &answer.unlock_key),
         };
         keys.save(&self.machine.keys())?;
-        tracing::info!(target: "audit", node = %keep.node(), raft.member = member.0, "promoted to manager");
+        tracing::info!(target: "audit", %node, raft.member = member.0, "promoted to manager");
         Ok(Some(keys))
     }
 
     async fn managers(&self) -> Vec<Channel> {
-        channels(&self.keep.identity, &self.believed().await)
+        ask::channels(&self.keep.identity, self.believed().await)
     }
 
     /// The managers that may be called; none where it was off, and too few say who they are.
-    async fn believed(&self) -> Believed {
-        let (current, known) = (
-            self.keep.identity.current(),
-            self.keep.read(|file| file.managers.clone()),
-        );
-        let believed = self.acquaintance.believed(&current, &known).await;
-        believed.unwrap_or_else(|doubt| {
+    async fn believed(&self) -> Vec<Whom> {
+        let (current, file) = (self.keep.identity.current(), self.keep.file());
+        let believed = self.acquaintance.believed(&current, &file.managers).await;
+        believed.map(ask::believed).unwrap_or_else(|doubt| {
             tracing::warn!(
                 %doubt,
                 "this standby was off, and believes no single manager: start the others, or join again if they are gone for ever"
             );
-            Believed::nobody()
+            Vec::new()
         })
     }
-}
-
-/// Who can be asked, as this node.
-pub(super) fn channels(identity: &Identity, believed: &Believed) -> Vec<Channel> {
-    let managers = believed.managers.iter();
-    managers
-        .filter_map(|manager| tls::channel(identity, &manager.address, believed.expect.clone()).ok())
-        .collect()
 }
 
 /// What nodes ask of a manager.

@@ -3,7 +3,7 @@ use crate::testing;
 use bulkhead_identity::Key as IdentityKey;
 use bulkhead_proto::wire::Role as WireRole;
 use bulkhead_proto::wire::object::Object as Any;
-use bulkhead_raft::state::{create, delete, replace};
+use bulkhead_raft::state::{delete, replace};
 
 const NOW: i64 = 1_000_000;
 

@@ -126,11 +126,10 @@ async fn read(response: Response<Incoming>) -> Result<Bytes, SignerError> {
     match body.await {
         Ok(body) => Ok(body.to_bytes()),
         Err(error) if error.is::<LengthLimitError>() => Err(SignerError::Long),
-        Err(error) => Err(error
-            .downcast::<hyper::Error>()
-            .map_or(SignerError::Format("it ends early"), |error| {
-                SignerError::Http(*error)
-            })),
+        Err(error) => Err(match error.downcast::<hyper::Error>() {
+            Ok(error) => SignerError::Http(*error),
+            Err(_) => SignerError::Format("it ends early"),
+        }),
     }
 }
 

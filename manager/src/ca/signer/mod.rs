@@ -9,7 +9,7 @@ mod tests;
 mod watch;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bulkhead_identity::bundle::{Root, RootError};
@@ -147,32 +147,25 @@ impl Health {
 
 /// Asks signers as this manager, and remembers how they fare. Clones share the memory.
 #[derive(Debug, Clone)]
-pub(crate) struct Signers(Arc<Inner>);
-
-#[derive(Debug)]
-struct Inner {
+pub(crate) struct Signers {
     identity: Identity,
     clock: Arc<dyn Clock>,
     /// By the root's key.
-    health: Mutex<BTreeMap<KeyId, Health>>,
-    exchanges: Semaphore,
+    health: Arc<Mutex<BTreeMap<KeyId, Health>>>,
+    exchanges: Arc<Semaphore>,
     patience: Duration,
 }
 
 impl Signers {
     /// Signers that are asked as this node.
     pub(crate) fn new(identity: Identity, clock: Arc<dyn Clock>) -> Self {
-        Self::with_patience(identity, clock, limits::SIGNER_EXCHANGE)
-    }
-
-    fn with_patience(identity: Identity, clock: Arc<dyn Clock>, patience: Duration) -> Self {
-        Self(Arc::new(Inner {
+        Self {
             identity,
             clock,
-            health: Mutex::default(),
-            exchanges: Semaphore::new(limits::SIGNER_EXCHANGES),
-            patience,
-        }))
+            health: Arc::default(),
+            exchanges: Arc::new(Semaphore::new(limits::SIGNER_EXCHANGES)),
+            patience: limits::SIGNER_EXCHANGE,
+        }
     }
 
     /// The certificate that is ordered, DER, signed with the key of `root`: checked against the order.
@@ -188,10 +181,10 @@ impl Signers {
         let root = Root::from_der(root)?;
         let exchange = async {
             // It is never closed; that many at once are what a signer has to bear of one manager.
-            let _one_of_them = self.0.exchanges.acquire().await.ok();
-            exchange::exchange(&self.0.identity, signer, &root, order).await
+            let _one_of_them = self.exchanges.acquire().await.ok();
+            exchange::exchange(&self.identity, signer, &root, order).await
         };
-        let answer = timeout(self.0.patience, exchange).await;
+        let answer = timeout(self.patience, exchange).await;
         let checked = answer.unwrap_or(Err(SignerError::Late)).and_then(|der| {
             order.check(&root, &der)?;
             Ok(der)
@@ -210,29 +203,26 @@ impl Signers {
             Ok(_) => {}
         }
         let said = result.as_ref().map(drop).map_err(|error| chain(error));
-        let now = self.now_ms();
-        let mut health = self.0.health.lock().unwrap_or_else(PoisonError::into_inner);
-        health.entry(root).or_default().note(now, said);
+        self.health().entry(root).or_default().note(self.now_ms(), said);
     }
 
     pub(super) fn now_ms(&self) -> i64 {
-        self.0.clock.now_ms()
+        self.clock.now_ms()
     }
 
-    /// How the signer of this root fares, if it was ever asked.
-    fn health(&self, root: KeyId) -> Option<Health> {
-        let health = self.0.health.lock().unwrap_or_else(PoisonError::into_inner);
-        health.get(&root).cloned()
+    /// How each signer fares that was ever asked.
+    fn health(&self) -> MutexGuard<'_, BTreeMap<KeyId, Health>> {
+        self.health.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the signer of this root signed when it was asked last.
     pub(crate) fn works(&self, root: KeyId) -> bool {
-        self.health(root).is_some_and(|health| health.works())
+        self.health().get(&root).is_some_and(Health::works)
     }
 
     /// The same for people.
     pub(crate) fn status(&self, root: KeyId, signer: &ExternalSigner) -> SignerStatus {
-        let health = self.health(root).unwrap_or_default();
+        let health = self.health().get(&root).cloned().unwrap_or_default();
         let (failing_since, reason) = health.failing.unwrap_or_default();
         SignerStatus {
             root: root.to_wire(),
@@ -245,8 +235,7 @@ impl Signers {
 
     /// Forgets the signers of other roots than these: a cluster that rotates for years has had many.
     fn keep(&self, roots: &[KeyId]) {
-        let mut health = self.0.health.lock().unwrap_or_else(PoisonError::into_inner);
-        health.retain(|root, _| roots.contains(root));
+        self.health().retain(|root, _| roots.contains(root));
     }
 }
 

@@ -169,11 +169,10 @@ fn good(der: &[u8]) -> Vec<u8> {
 }
 
 fn signers(cluster: &Authority) -> Signers {
-    Signers::with_patience(
-        manager(cluster),
-        Arc::new(SystemClock::start()),
-        Duration::from_secs(60),
-    )
+    Signers {
+        patience: Duration::from_secs(60),
+        ..Signers::new(manager(cluster), Arc::new(SystemClock::start()))
+    }
 }
 
 /// What comes of an order that is answered with these bytes.
@@ -339,7 +338,10 @@ async fn a_signer_that_does_not_answer_is_given_up_and_one_that_answers_again_wo
     let wanted = wanted(&key);
     let silent = Server::start(&cluster, |_, _| None).await;
     let patience = Duration::from_millis(200);
-    let signers = Signers::with_patience(manager(&cluster), Arc::new(SystemClock::start()), patience);
+    let signers = Signers {
+        patience,
+        ..signers(&cluster)
+    };
     let sign = async |signer| signers.sign(&signer, outside.root_der(), &wanted).await;
     let late = sign(silent.signer()).await;
     assert!(matches!(late, Err(SignerError::Late)), "{late:?}");

@@ -44,9 +44,14 @@ async fn after_a_restore_a_worker_comes_back_with_a_key_that_the_state_is_too_ol
         not_before: listed.not_before_ms() + 30_000,
         not_after: listed.not_after_ms(),
     };
-    let newer = Ca::new(manager.key_ring.clone())
-        .issue_here(&cluster, one.subject().node, Role::Worker, &public, validity)
-        .expect("signed");
+    let newer = crate::testing::issue(
+        &manager.key_ring,
+        &cluster,
+        one.subject().node,
+        Role::Worker,
+        &public,
+        validity,
+    );
     let credentials = Credentials {
         key: own,
         certificate: Certificate::from_der(&newer.certificate).expect("of the profile"),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bulkhead_identity::authority::Authority;
 use bulkhead_identity::bundle::Root;
 use bulkhead_identity::{Bundle, Certificate, Credentials, Key, Subject, csr};
-use bulkhead_proto::NodeId;
+use bulkhead_proto::{ClusterId, NodeId};
 use rustls::pki_types::{CertificateDer, UnixTime};
 
 use super::*;
@@ -109,6 +109,11 @@ pub(super) fn state(cluster: Cluster, nodes: &[Here], new_root: &[u8], old_root:
 
 fn holding(objects: impl IntoIterator<Item = Any>) -> State {
     testing::state(objects.into_iter().map(create))
+}
+
+fn no_signers() -> Signers {
+    let clock = std::sync::Arc::new(bulkhead_identity::seam::SystemClock::start());
+    Signers::new(crate::testing::stranger(), clock)
 }
 
 /// Every way in which three managers and two workers can stand, in both phases, before and after the deadline.
@@ -236,7 +241,7 @@ fn nothing_leads_from_a_compromised_root_to_the_new_one() {
     )
     .expect("due");
     assert!(trust::chain(&ended).is_empty());
-    let shown = status(&state(ended.clone(), &through, &new, &old), None, NOW);
+    let shown = status(&state(ended.clone(), &through, &new, &old), &no_signers(), NOW);
     assert_eq!(shown.former_until, 0, "nobody comes back");
     assert_eq!(
         ended.former.first().map(|former| &former.root),
@@ -410,7 +415,7 @@ fn the_status_says_of_each_node_why_it_lags() {
         node(Role::Operator, At::Old, false),
     ];
     let cluster = cluster(&roots, Some(rotation(&roots, RotationPhase::Issue, b"cross")));
-    let status = status(&state(cluster, &nodes, &new, &old), None, NOW);
+    let status = status(&state(cluster, &nodes, &new, &old), &no_signers(), NOW);
     let said: Vec<(&str, bool)> = status
         .nodes
         .iter()
@@ -516,7 +521,8 @@ fn a_rotation_says_what_it_waits_for() {
         worked_at,
         ..Default::default()
     };
-    let said = |signers: &[SignerStatus]| paused(&rotation, signers);
+    let said =
+        |signers: &[SignerStatus]| paused(&trust::key_id(&rotation.root).expect("a root").to_wire(), signers);
     assert_eq!(said(&[]), "", "its key is in the cluster");
     assert_eq!(said(&[signer(&roots.old, NOW, 0)]), "", "another root's");
     assert_eq!(said(&[signer(&roots.new, 0, NOW)]), "");

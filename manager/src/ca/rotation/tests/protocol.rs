@@ -11,7 +11,7 @@ use bulkhead_identity::bundle::Root;
 use bulkhead_identity::follow::{self, Due};
 use bulkhead_identity::tls::{ALPN_ENROL, ALPN_H2};
 use bulkhead_identity::{Bundle, Certificate, Credentials, Key as NodeKeyPair, Subject, csr};
-use bulkhead_proto::{NodeId, Role as NodeRole};
+use bulkhead_proto::{ClusterId, NodeId, Role as NodeRole};
 use rustls::pki_types::{CertificateDer, UnixTime};
 
 use super::{At, DEADLINE, Here, NOW, cluster, id, rotation, state};
