@@ -50,7 +50,9 @@ pub enum KeyRingError {
     #[error("key-ring epoch {0} has no envelope for this manager")]
     NoEnvelope(u32),
     /// The envelope or the sealed object does not open: damaged, moved, or under another key.
-    #[error("what is sealed under key-ring epoch {0} does not open: it is damaged or belongs elsewhere")]
+    #[error(
+        "a value sealed under key-ring epoch {0} cannot be decrypted: it is damaged or belongs to another object"
+    )]
     Refused(u32),
     /// A public key that is none.
     #[error("this is not an X25519 public key")]

@@ -28,31 +28,31 @@ static ALLOCATOR: zeroizing_alloc::ZeroAlloc<mimalloc::MiMalloc> =
 #[derive(Parser)]
 #[command(name = "bulkhead-manager", version)]
 struct Arguments {
-    /// The data folder, for this program alone; made if it is not there
+    /// The data folder, which no other program may use; it is created if it is missing
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
     /// The local socket [default: DIR/manager.sock]
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
-    /// Joins as a standby: it holds nothing of the cluster until `bulkhead node promote`
+    /// Join as a standby, which holds none of the cluster's state until `bulkhead node promote`
     #[arg(long)]
     standby: bool,
-    /// Join this cluster by itself: a manager's HOST:PORT, may be repeated
+    /// Join a cluster without `bulkhead cluster join`, through the manager at HOST:PORT; may be repeated
     #[arg(long, value_name = "ADDR", requires = "ticket_file")]
     join: Vec<String>,
-    /// Where the ticket is, or will be
+    /// With --join: the file with the ticket; the manager waits until it is there
     #[arg(long, value_name = "FILE", requires = "join")]
     ticket_file: Option<PathBuf>,
-    /// With --join: where to listen, IP:PORT
+    /// With --join: the address to listen on, IP:PORT
     #[arg(long, value_name = "ADDR", requires = "join", default_value = "")]
     listen: String,
-    /// With --join: how others reach it, HOST:PORT
+    /// With --join: the address at which other nodes reach this manager, HOST:PORT
     #[arg(long, value_name = "ADDR", requires = "join", default_value = "")]
     advertise: String,
-    /// With --join: the wished name
+    /// With --join: the node name to ask for; without it, the host's name
     #[arg(long, requires = "join", default_value = "")]
     name: String,
-    /// Where the unlock key is, for a start without anybody where autolock is on [default: the systemd credential
+    /// The file with the unlock key, for an unattended start when autolock is on [default: the systemd credential
     /// bulkhead.unlock-key, where there is one]
     #[arg(long, value_name = "FILE")]
     unlock_key_file: Option<PathBuf>,

@@ -39,7 +39,7 @@ pub enum ProposeError {
     #[error("no manager leads")]
     NoLeader,
     /// This manager does not lead in the term of the plan any more. Nothing was proposed.
-    #[error("the term of the plan is over")]
+    #[error("the Raft term in which this was planned is over")]
     TermOver,
     /// Too many proposals are under way; nothing was proposed.
     #[error("too many proposals are under way")]

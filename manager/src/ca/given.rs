@@ -1,4 +1,4 @@
-//! A root that an operator brings: judged before anything of it is kept.
+//! Checks a root certificate that an operator supplies, before the cluster keeps any of it.
 
 use bulkhead_identity::authority::{Authority, IssueError};
 use bulkhead_identity::bundle::{Root, RootError};
@@ -26,7 +26,7 @@ pub(crate) enum GivenError {
     #[error("it is not valid yet")]
     NotYet,
     /// Its time is over, or soon will be.
-    #[error("it is valid for {days} more days, and certificates of a year must fit into its time")]
+    #[error("it is valid for {days} more days, but it has to outlast certificates that are valid for a year")]
     Ends {
         /// What is left.
         days: i64,
@@ -41,7 +41,7 @@ pub(crate) enum GivenError {
     #[error("it was rotated away as compromised")]
     Compromised,
     /// Who knows the present root's key could show by its certificate that it leads to that one.
-    #[error("it certified the present root, or one that led to it, and that one is compromised")]
+    #[error("it cross-certified the present root, which is compromised, or a root that led to it")]
     Certified,
     /// The key is none, or another certificate's.
     #[error("the key is not a P-256 key in PKCS#8, or not the certificate's")]
@@ -62,7 +62,7 @@ impl GivenError {
                 "make it as 'A root of your own' in docs/operations/rotate-the-root.md shows"
             }
             GivenError::Cluster { .. } => "make it with '/O=<cluster id>/CN=<name>' as its subject",
-            GivenError::NotYet => "check its start and this cluster's clocks",
+            GivenError::NotYet => "check the certificate's start date and the managers' clocks",
             GivenError::Ends { .. } => "make one that is valid for at least 366 days; ten years are usual",
             GivenError::Present => "there is nothing to rotate: give another one",
             GivenError::Name => "make it with another CN=",

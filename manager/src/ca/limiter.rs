@@ -1,4 +1,4 @@
-//! How often one source may be wrong: a bucket of tokens for each, refilled with time.
+//! A rate limiter: one token bucket for each source, refilled with time.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};

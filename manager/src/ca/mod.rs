@@ -1,7 +1,7 @@
-//! The cluster's certificate authority: its beginning, admission by ticket, and renewal.
+//! The cluster's certificate authority: the first root, admission by ticket, renewal, and rotation of the root.
 //!
-//! The root's key exists in the clear only inside [`Ca`], while one certificate is signed; or it is not in the cluster at
-//! all, but with a signer outside, which is asked for each certificate ([`signer`]).
+//! The root's key is in the clear only in this module, while one certificate is signed. Or it is not in the cluster at all, but with
+//! an external signer, which is asked for each certificate ([`signer`]).
 
 pub mod admission;
 pub mod clone;
@@ -50,7 +50,7 @@ pub enum CaError {
     #[error("the cluster has no root key")]
     NoRoot,
     /// The root's key does not open here.
-    #[error("the root's key does not open")]
+    #[error("the root's key cannot be decrypted")]
     KeyRing(#[from] KeyRingError),
     /// Signing failed.
     #[error("the certificate could not be signed")]

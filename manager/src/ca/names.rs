@@ -1,4 +1,4 @@
-//! Names of nodes: made from what was wished, as a DNS label, and unique.
+//! Names of nodes: each is a unique DNS label, as close as possible to the name that the node asked for.
 
 use bulkhead_proto::Role;
 use bulkhead_proto::ids::base32_lower;

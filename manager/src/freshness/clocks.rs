@@ -1,12 +1,12 @@
-//! What a manager knows of the other nodes' clocks, from what they say of them: one whose own clock is far off the median of
-//! all managers must not decide when tickets and certificates end.
+//! Compares the nodes' clocks. A manager whose clock is far off the median of all managers must not decide when tickets and
+//! certificates expire.
 //!
-//! A clock is off only if more than half of all managers say so, each heard lately, and all of them to the same side. A
-//! manager that is not heard counts as one that agrees with whichever clock is judged. So a minority convicts nobody,
-//! however many of the others are silent, and whoever of them is heard first.
+//! A clock counts as off only if more than half of all managers, each heard lately, differ from it in the same direction. A silent
+//! manager counts as agreeing with the clock that is judged. So a minority never convicts a clock, however many managers are silent,
+//! and in whatever order they are heard.
 //!
-//! The leader hears every manager with its questions, each manager its own workers on their streams. What was measured
-//! is kept in the node's record, for people: no decision reads it there.
+//! The leader hears each manager's clock with its read-index requests, and each manager hears its own workers' on their streams. The
+//! readings are also kept in the node records, but only for people: no decision reads them there.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,5 +1,5 @@
-//! Managers that are found the same way look after look: those that fall silent, and those that are to become standbys and do
-//! nothing about it, which the leader lets go without their help.
+//! Watches the managers over several looks in a row. The leader marks a silent manager as down, and removes from the quorum a demoted
+//! manager that does not leave by itself.
 
 use std::collections::BTreeMap;
 

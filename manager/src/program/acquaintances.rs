@@ -1,8 +1,8 @@
-//! Which managers this one hears in Raft, and which it calls: the listed ones, by their current keys.
+//! Decides which managers this one accepts in Raft and which it calls: those that the cluster lists, by their current keys.
 //!
-//! While it is in touch with a quorum, its own state says who they are. After a silence that state may be of before a removal,
-//! and the key of a removed manager in other hands: so it first asks the others who the managers are now, and hears nobody
-//! until enough of them have said so. A new member, whose state is empty, knows those that its admission named.
+//! While this manager is in touch with a quorum, its own state has that list. After a silence its state may be older than a removal,
+//! and an attacker may hold the removed manager's key. So it first asks the other managers for the present list, and accepts nobody
+//! until enough of them have answered. A new member, whose state is empty, uses the list that it got with its admission.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! How this node asks the managers: which of them, one after another, and by its key alone where they refuse its certificate.
+//! Calls from this node to the managers: whom to call, how to try one after another, and how to get a new certificate by key alone
+//! when they refuse the present one.
 
 use std::future::Future;
 use std::time::Duration;

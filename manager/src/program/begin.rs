@@ -1,7 +1,7 @@
-//! How a cluster begins on this manager: from nothing, or from a backup.
+//! Starts a cluster on this manager: a new one (init), or one from a backup (restore).
 //!
-//! After a restore this manager is the only voter of the next epoch, under keys of its own that the cluster's root signs: the backup
-//! holds the root's key. Whoever restores becomes an operator, since the old ones may be gone with their keys.
+//! After a restore this manager is the only voter of the next epoch. It has new keys, certified by the cluster's root, whose key is in
+//! the backup. The person who restores becomes an operator, because the former operators' keys may be lost.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A running manager's parts, the services that it offers with them, and the work behind those.
+//! Puts together the parts of a running manager, its gRPC services and its background tasks. Tests use it, too.
 
 use std::ops::Deref;
 use std::sync::Arc;

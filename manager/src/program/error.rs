@@ -1,4 +1,4 @@
-//! How a manager ends when it must.
+//! The errors with which a manager exits, and their exit codes.
 
 use std::path::PathBuf;
 
@@ -30,7 +30,7 @@ pub enum ProgramError {
     #[error(transparent)]
     Entropy(#[from] EntropyError),
     /// Key, certificate and roots do not belong together.
-    #[error("the key file does not fit together")]
+    #[error("the key, the certificate and the roots in the key file do not match")]
     Credentials(#[from] CredentialsError),
     /// The replica does not start.
     #[error("the replica does not start")]

@@ -1,4 +1,4 @@
-//! How this program joins a cluster: asked by somebody at the local socket, or by itself with the ticket in a file.
+//! Joins a cluster, either on a request at the local socket, or unattended with a ticket from a file.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -71,7 +71,7 @@ fn with_ticket(join: &Join) -> Option<JoinRequest> {
 /// What this program asks for.
 pub(super) fn enrolment(program: &Program, request: JoinRequest) -> Result<Enrolment, Status> {
     let place = place(&request.listen, &request.advertise)?;
-    let hint = "copy the ticket whole, or make a new one: bulkhead cluster ticket create --role manager";
+    let hint = "copy the whole ticket, or make a new one: bulkhead cluster ticket create --role manager";
     let ticket = request.ticket.trim().parse::<Ticket>();
     let ticket = ticket.map_err(|error| malformed(Code::BadTicket, error.to_string(), hint))?;
     Ok(Enrolment {
@@ -148,7 +148,7 @@ pub(super) async fn join_cluster(
         Err(error) => {
             let mut failed = step("raft", StepState::Failed, &chain(&error), None);
             tracing::error!(error = failed.detail, "not joined");
-            failed.hint = "mend that, empty the data folder, and join with a new ticket".to_owned();
+            failed.hint = "fix that, empty the data folder, and join with a new ticket".to_owned();
             tell(failed).await;
             return false;
         }

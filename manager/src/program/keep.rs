@@ -1,4 +1,4 @@
-//! The key file, and the identity that is used: what is in use is on disk first.
+//! The key file, and the TLS identity that is made from it. Every change is on disk before it is used.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -45,7 +45,7 @@ impl local_server::Local for LocalService {
                 status.ready = standby.is_heard();
                 let detail = match status.ready {
                     true => format!("waits for 'bulkhead node promote {}'", status.name),
-                    false => "no manager lets it in now".to_owned(),
+                    false => "no manager accepts this standby at the moment".to_owned(),
                 };
                 (Phase::Member, detail)
             }
@@ -77,8 +77,8 @@ impl local_server::Local for LocalService {
         let (actor, request) = (actor(&request), request.into_inner());
         if self.0.role == Role::Standby {
             return Err(invalid(
-                "this program was started as a standby, which joins a cluster that is there",
-                "start bulkhead-manager without --standby to begin one",
+                "this program was started as a standby, which can only join an existing cluster",
+                "start bulkhead-manager without --standby to create a cluster",
             ));
         }
         let place = place(&request.listen, &request.advertise)?;
@@ -92,7 +92,7 @@ impl local_server::Local for LocalService {
             unmet(
                 Code::CannotListen,
                 format!("the cluster was not made: {error:#}"),
-                "mend that, and try again; what was begun is taken back",
+                "fix that and try again; nothing of the attempt was kept",
             )
         };
         let entering = self.0.enter()?;
@@ -201,7 +201,7 @@ impl local_server::Local for LocalService {
     async fn unlock(&self, request: Request<wire::UnlockRequest>) -> Answer<wire::UnlockResponse> {
         let actor = actor(&request);
         let key = Zeroizing::new(request.into_inner().unlock_key).parse::<UnlockKey>();
-        let hint = "copy the key whole; a manager that runs shows it: `bulkhead cluster unlock-key show`";
+        let hint = "copy the whole key; a running manager shows it: `bulkhead cluster unlock-key show`";
         let key = key.map_err(|error| malformed(Code::WrongUnlockKey, error.to_string(), hint))?;
         let locked @ Stage::Locked(_) = self.0.stage() else {
             let why = "this manager is not locked";
@@ -274,7 +274,7 @@ pub(super) fn place(listen: &str, advertise: &str) -> Result<StandbyPart, Status
         given => given.to_owned(),
     };
     let Ok(address) = listen.parse::<std::net::SocketAddr>() else {
-        let why = format!("{listen} is no address to listen on");
+        let why = format!("{listen} is not an address to listen on");
         return Err(invalid(why, "give --listen IP:PORT"));
     };
     let advertise = match advertise {
@@ -306,7 +306,7 @@ fn forgettable(forget: &[String]) -> Result<(), Status> {
 
 /// An operator that a cluster begins with.
 fn first_operator(csr: &[u8], id: &[u8], name: String) -> Result<FirstOperator, Status> {
-    let hint = "send a PKCS#10 request of a P-256 key, with nothing asked for";
+    let hint = "send a PKCS#10 request for a P-256 key, without extensions";
     let key =
         csr::public_key(csr).map_err(|it| malformed(Code::BadCertificateRequest, it.to_string(), hint))?;
     let node =

@@ -129,7 +129,7 @@ impl Member {
             return;
         }
         if let Err(error) = self.proposer.own(Step::replacing(record, new)).await {
-            tracing::debug!(%error, "what this manager says of itself was not committed");
+            tracing::debug!(%error, "the change to this manager's own record was not committed");
         }
     }
 

@@ -1,5 +1,5 @@
-//! The manager program: waits on its local socket until it is told to make or join a cluster, and is a member of it from
-//! then on, also after each restart.
+//! The manager program. It waits on its local socket until it is told to create or join a cluster. From then on it is a member or a
+//! standby of that cluster, also after each restart: its key file says which.
 
 mod acquaintances;
 mod ask;
@@ -151,7 +151,7 @@ async fn resume(program: &Arc<Program>, unlock_key_file: Option<&Path>) -> Resul
     });
     let keys = match KeyFile::open(&path, unlock.as_ref()) {
         Err(error @ StoreError::WrongUnlockKey { .. }) => {
-            tracing::error!(%error, "the unlock key's file is of no use");
+            tracing::error!(%error, "the key in the unlock key file does not unlock this manager");
             KeyFile::load(&path)
         }
         opened => opened,
@@ -316,7 +316,7 @@ impl Program {
                 if let Err(error) = recover::rebuild(machine, &order, keys()?).await {
                     tracing::error!(
                         error = chain(&*error),
-                        "not recovered; this manager is what it was"
+                        "the recovery failed; this manager keeps its state"
                     );
                 }
                 keys()?

@@ -1,7 +1,7 @@
-//! A manager program that waits to be promoted: a node with a key of its own that holds nothing of the cluster's state.
+//! A standby: a manager program that waits to be promoted. It has a key of its own, and none of the cluster's state.
 //!
-//! It says each half second that it is there, follows the roots, renews its certificate, and comes back by its key as
-//! every node does. Once an operator promoted it, it takes a manager's certificate for a fresh key and starts as one.
+//! It sends a heartbeat every half second, follows the trusted roots, renews its certificate, and comes back by its key as every node
+//! does. Once an operator has promoted it, it gets a manager's certificate for a new key and starts as a manager.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -82,7 +82,7 @@ impl Standby {
                             tries_from = now + RETRY;
                             tracing::warn!(
                                 error = chain(&*error),
-                                "what the cluster wants could not be done"
+                                "this standby could not follow the cluster's roots, renew, or be promoted"
                             );
                         }
                     }

@@ -1,6 +1,6 @@
-//! How a manager whose store is damaged, gone or put back from a copy comes back: what it acknowledged is not all there any
-//! more, so it never votes or acknowledges as that member again. A leader with a quorum of the others counts it as a new
-//! member, which begins with an empty store.
+//! Brings back a manager whose store is damaged, missing, or restored from a copy. It may have lost entries that it acknowledged, so it
+//! must never vote or acknowledge under its old member id again. A leader with a quorum of the other managers gives it a new member
+//! id, and it starts with an empty store.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! The background work of a manager, with an owner: each piece has a name and a stop path, and one that ends early is
-//! heard of.
+//! A group of background tasks. Each has a name, all stop together, and the owner hears of one that ends early.
 
 use std::future::Future;
 use std::time::Duration;

@@ -1,8 +1,8 @@
-//! What a member keeps in order about itself, each in a loop of its own until it stops.
+//! The loops with which a member looks after its own certificate, roots and keys.
 //!
-//! It renews its certificate long before that ends. In a rotation of the root and under autolock it trusts what the cluster trusts,
-//! has a certificate of the root that signs, and seals its key file as the cluster wants it. It takes a new data key when the cluster
-//! asks for that. It says in its record what it has done, and comes back by its key when the others refuse its certificate.
+//! It renews its certificate long before that expires. It trusts the roots that the cluster trusts, gets a certificate of the root
+//! that signs, and seals its key file with the unlock key in use. It takes a new data key when the cluster asks for that. It reports
+//! all this in its node record, and comes back by its key when the other managers refuse its certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +40,7 @@ pub(super) async fn remember_stores(member: Arc<Member>) {
         goes_on = looks.next().await;
         let witness = member.witness.clone();
         if let Err(error) = member.machine.blocking.run(move || witness.keep()).await {
-            tracing::warn!(%error, "what the others said of their stores was not written");
+            tracing::warn!(%error, "the other managers' store marks could not be saved");
         }
     }
 }

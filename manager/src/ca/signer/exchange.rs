@@ -135,7 +135,7 @@ async fn read(response: Response<Incoming>) -> Result<Bytes, SignerError> {
 
 fn certificate(body: &[u8]) -> Result<Vec<u8>, SignerError> {
     let answered: Answered = serde_json::from_slice(body)
-        .map_err(|_| SignerError::Format("it is no JSON object with a text 'certificate'"))?;
+        .map_err(|_| SignerError::Format("it is not a JSON object with a string 'certificate'"))?;
     BASE64
         .decode(answered.certificate.as_bytes())
         .map_err(|_| SignerError::Format("'certificate' is not base64"))

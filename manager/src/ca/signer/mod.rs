@@ -1,7 +1,7 @@
-//! Signers outside of the cluster, which hold a root's key: what is asked of them, and how they fare.
+//! External signers, which hold a root's key outside of the cluster: the requests to them, and their health.
 //!
-//! A signer is believed nothing. What it sends is held against the order before anything becomes of it, so the worst that
-//! a signer can do to its cluster is not to sign. The protocol is in `docs/reference/external-signer.md`.
+//! A signer is not trusted. Each certificate that it sends is checked against the order before it is used, so the worst that a signer
+//! can do to its cluster is not to sign. The protocol is in `docs/reference/external-signer.md`.
 
 mod exchange;
 #[cfg(test)]
