@@ -1,7 +1,7 @@
 //! Reading a task's log: the two bounded files that its supervisor writes, as lines, once or as they grow.
 
 use crate::runtime::{Runtime, RuntimeError, launched};
-use bulkhead_launcher::log_file::{DamagedLog, Decoder, HEADER_BYTES, MAGIC, Stream};
+use bulkhead_launcher::log_file::{DamagedLog, Decoder, HEADER_BYTES, Stream, file_number};
 use bulkhead_proto::wire::{LogLine, LogRequest};
 use bulkhead_proto::{TaskId, limits};
 use std::collections::VecDeque;
@@ -232,11 +232,7 @@ impl LogReader {
 fn number(file: &File) -> Result<u64, LogError> {
     let mut header = [0; HEADER_BYTES];
     file.read_exact_at(&mut header, 0)?;
-    let (magic, number) = header.split_at(MAGIC.len());
-    match (magic == MAGIC, number.try_into()) {
-        (true, Ok(number)) => Ok(u64::from_le_bytes(number)),
-        _ => Err(DamagedLog.into()),
-    }
+    Ok(file_number(&header)?)
 }
 
 /// Makes lines of pieces; the two streams of a task do not mix within a line.

@@ -69,7 +69,6 @@ pub(crate) fn next(state: State, event: &Event) -> Option<State> {
 fn outcome(exit: &ExitRecord, asked: bool) -> State {
     match exit.cause {
         _ if asked => State::Shutdown,
-        ExitCause::NeverRan => State::Rejected,
         ExitCause::Code(0) if !exit.out_of_memory => State::Complete,
         ExitCause::Code(_) | ExitCause::Signal(_) | ExitCause::Lost => State::Failed,
     }
@@ -110,7 +109,6 @@ fn exited(seen: &mut Observed, exit: &ExitRecord) {
             seen.signal = Some(signal);
             format!("ended by signal {signal}")
         }
-        ExitCause::NeverRan => "could not be started".into(),
         ExitCause::Lost => "ended while nobody watched".into(),
     };
     seen.message = match exit.message.as_str() {
@@ -142,7 +140,6 @@ mod tests {
             (ExitCause::Signal(9), true, false, State::Failed),
             (ExitCause::Signal(15), false, true, State::Shutdown),
             (ExitCause::Code(143), false, true, State::Shutdown),
-            (ExitCause::NeverRan, false, false, State::Rejected),
             (ExitCause::Lost, false, false, State::Failed),
         ];
         for (cause, out_of_memory, asked, expected) in cases {

@@ -2,6 +2,7 @@
 //! is read, and whatever the archive says can reach only what the sandbox has.
 
 use crate::message::Copy;
+use crate::place::if_there;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -95,11 +96,8 @@ fn open(path: &Path, facts: &Metadata) -> io::Result<Item> {
     let mut items = Vec::new();
     for entry in fs::read_dir(path)? {
         let entry = entry?;
-        match entry.metadata() {
-            Ok(facts) => items.push((entry.path(), facts)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {} // removed meanwhile
-            Err(error) => return Err(error),
-        }
+        // Unless it was removed meanwhile.
+        items.extend(if_there(entry.metadata())?.map(|facts| (entry.path(), facts)));
     }
     Ok(Item::Folder(items))
 }

@@ -4,7 +4,6 @@
 //! descriptor watch in the worker). `WouldBlock` means try again when ready.
 
 use crate::message::{MAX_DESCRIPTORS, MAX_MESSAGE_BYTES};
-use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType, bind, recvmsg, sendmsg,
@@ -14,7 +13,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::path::Path;
 
 /// Connections that wait to be accepted; the kernel refuses further ones. All processes of a task may ask for certificates at once.
@@ -82,7 +81,7 @@ impl Connection {
 
     /// Waits for a message.
     pub(crate) fn wait<T: DeserializeOwned>(&self) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
-        poll(&mut [PollFd::new(self, PollFlags::IN)], None)?;
+        crate::clock::readable(self, None)?;
         self.receive()
     }
 
@@ -125,6 +124,12 @@ impl Connection {
 impl AsFd for Connection {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
+    }
+}
+
+impl AsRawFd for Connection {
+    fn as_raw_fd(&self) -> RawFd {
+        self.0.as_raw_fd()
     }
 }
 

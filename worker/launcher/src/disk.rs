@@ -6,21 +6,18 @@
 //! What tasks write is in one folder, which the kernel encrypts with the volume's key (fscrypt: Documentation/filesystems/fscrypt.rst). The
 //! key comes from the managers with each use, and the kernel forgets it when nothing is mounted any more.
 
+use crate::clock;
 use crate::id_range::IMAGE_RANGE;
-use crate::place::{new_file, open_folder};
-use crate::sandbox::mounts::NEW;
+use crate::place::{create_file, give, open_folder};
+use crate::sandbox::mounts::{NEW, NO_GAIN, new_mount};
 use crate::sandbox::sys;
-use rustix::fs::{FallocateFlags, Gid, Mode, Uid, fallocate, fchmod, fchown, mkdirat};
-use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen,
-};
-use std::fmt;
+use rustix::fs::{CWD, FallocateFlags, Mode, fallocate, fchmod, mkdirat};
+use rustix::mount::{FsOpenFlags, fsopen};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 use zeroize::Zeroizing;
 
 /// Makes file systems; of the package e2fsprogs, which distributions install with themselves.
@@ -32,28 +29,25 @@ pub(crate) const CONTENT: &str = "content";
 pub(crate) const KEY_BYTES: usize = 64;
 /// A disk that was given up a moment ago may still be on its way out.
 const TRIES: u32 = 50;
-const PAUSE: Duration = Duration::from_millis(10);
 
-/// A volume's key.
-pub(crate) type Key = Zeroizing<[u8; KEY_BYTES]>;
-
-/// A volume's own file system, and what opens it.
+/// A volume's own file system, and the key that opens it. It cannot be printed.
 pub(crate) struct Disk {
     /// The folder that it goes over.
     pub(crate) folder: String,
     /// What is mounted there.
     pub(crate) mount: OwnedFd,
     /// The key of its content.
-    pub(crate) key: Key,
-}
-
-impl fmt::Debug for Disk {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Disk").field(&self.folder).finish()
-    }
+    key: Zeroizing<[u8; KEY_BYTES]>,
 }
 
 impl Disk {
+    /// A file system for this folder, whose key is the next that comes from `keys`.
+    pub(crate) fn new(folder: String, mount: OwnedFd, mut keys: impl Read) -> io::Result<Disk> {
+        let mut key = Zeroizing::new([0; KEY_BYTES]);
+        keys.read_exact(&mut *key)?;
+        Ok(Disk { folder, mount, key })
+    }
+
     /// Opens the content for everyone who has a mount of it.
     pub(crate) fn unlock(&self) -> io::Result<()> {
         let root = open_folder(&self.mount, ".")?;
@@ -63,13 +57,6 @@ impl Disk {
             _ => error,
         })
     }
-}
-
-/// Reads a key from who brings it.
-pub(crate) fn read_key(from: &mut dyn Read) -> io::Result<Key> {
-    let mut key = Zeroizing::new([0; KEY_BYTES]);
-    from.read_exact(&mut *key)?;
-    Ok(key)
 }
 
 /// Whether this machine has what it takes.
@@ -91,7 +78,7 @@ fn maker() -> Option<PathBuf> {
 pub(crate) fn make(file: &Path, bytes: u64) -> io::Result<()> {
     let maker =
         maker().ok_or_else(|| io::Error::other(format!("this node has no {MAKER}: install e2fsprogs")))?;
-    let disk = new_file(file)?;
+    let disk = create_file(CWD, file, 0o600)?;
     // A file that could not grow later would look like a broken disk to what is on it.
     fallocate(&disk, FallocateFlags::empty(), 0, bytes)?;
     let mut command = Command::new(maker);
@@ -106,51 +93,39 @@ pub(crate) fn make(file: &Path, bytes: u64) -> io::Result<()> {
     let root = open_folder(mount(file)?, ".")?;
     mkdirat(&root, CONTENT, Mode::RWXU)?;
     let content = open_folder(&root, CONTENT)?;
-    let owner = IMAGE_RANGE.base();
-    fchown(&content, Some(Uid::from_raw(owner)), Some(Gid::from_raw(owner)))?;
+    give(&content, "", IMAGE_RANGE.base(), IMAGE_RANGE.base())?;
     fchmod(&content, Mode::from_raw_mode(NEW))?;
     Ok(rustix::fs::syncfs(&root)?)
 }
 
 /// Mounts the file system in a file, for who puts the mount somewhere. All mounts of one file share what is on it.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "no runtime is here, and the kernel says nothing when a disk is gone"
-)]
 pub(crate) fn mount(file: &Path) -> io::Result<OwnedFd> {
     let file = file.canonicalize()?;
-    let mut tries = 0;
-    loop {
+    for _ in 0..TRIES {
         match mount_now(&file) {
-            Err(_) if tries < TRIES => {
-                tries += 1;
-                std::thread::sleep(PAUSE);
-            }
+            Err(_) => clock::pause(), // the kernel says nothing when a disk is gone
             mounted => return mounted,
         }
     }
+    mount_now(&file)
 }
 
 fn mount_now(file: &Path) -> io::Result<OwnedFd> {
-    let (number, disk) = match shown(file)? {
-        Some(number) => (number, open(number)?),
-        None => show(file)?,
+    let known = shown(file)?;
+    let number = match known {
+        Some(number) => number,
+        None => sys::free_disk(open("/dev/loop-control")?.as_fd())?,
     };
-    let context = fsopen("ext4", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    fsconfig_set_string(&context, "source", &*place(number).to_string_lossy())?;
-    fsconfig_create(&context)?;
-    let attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
-    let mount = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?;
-    drop(disk); // from here on the mount keeps it
-    Ok(mount)
+    let device = format!("/dev/loop{number}");
+    let disk = open(&device)?; // held until the mount keeps it
+    if known.is_none() {
+        sys::show_as_disk(disk.as_fd(), open(file)?.as_fd())?;
+    }
+    new_mount("ext4", &[("source", &device)], NO_GAIN)
 }
 
-fn place(number: u32) -> PathBuf {
-    PathBuf::from(format!("/dev/loop{number}"))
-}
-
-fn open(number: u32) -> io::Result<File> {
-    File::options().read(true).write(true).open(place(number))
+fn open(path: impl AsRef<Path>) -> io::Result<File> {
+    File::options().read(true).write(true).open(path)
 }
 
 /// The disk that shows this file already: two for one file would each write as if there were no other.
@@ -165,13 +140,4 @@ fn shown(file: &Path) -> io::Result<Option<u32>> {
         }
     }
     Ok(None)
-}
-
-fn show(file: &Path) -> io::Result<(u32, File)> {
-    let control = File::options().read(true).write(true).open("/dev/loop-control")?;
-    let content = File::options().read(true).write(true).open(file)?;
-    let number = sys::free_disk(control.as_fd())?;
-    let disk = open(number)?;
-    sys::show_as_disk(disk.as_fd(), content.as_fd())?;
-    Ok((number, disk))
 }

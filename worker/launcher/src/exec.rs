@@ -6,24 +6,23 @@
 use crate::archive;
 use crate::clock;
 use crate::connection::Connection;
-use crate::disk::{self, Disk};
+use crate::disk::Disk;
 use crate::id_range::IMAGE_RANGE;
 use crate::message::{Copy, ExecEvent, ExecSpec, Refusal, Window};
 use crate::role::next;
 use crate::sandbox::cgroup::Groups;
 use crate::sandbox::confine::{self, Program};
 use crate::sandbox::landlock::Reach;
-use crate::sandbox::namespaces::{TASK_NAMESPACES, write_maps};
+use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
+use crate::sandbox::process::Process;
 use crate::sandbox::seccomp::Filters;
-use crate::sandbox::sys::{self, Process};
-use crate::sandbox::{Step, capabilities, child, mounts};
-use crate::supervisor::watch::cause;
-use crate::supervisor::{limit, open_entrances, soften};
+use crate::sandbox::{Step, capabilities, child, mounts, sys};
+use crate::supervisor::soften;
 use crate::unpack;
 use nix::sched::{CloneFlags, setns};
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, openat, statat};
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, pidfd_send_signal, waitid};
+use rustix::process::{Pid, Signal, kill_process_group};
 use rustix::termios::{Winsize, tcsetwinsize};
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
@@ -79,16 +78,13 @@ fn start(order: &Order, mut beside: impl Iterator<Item = OwnedFd>) -> Started {
     let task_filters = Filters::read(next(&mut beside)?)?;
     let own_filters = Filters::read(next(&mut beside)?)?;
     let place = next(&mut beside)?;
-    let (started, kept) = match order {
-        // Over the task, whose user namespace this process joined.
-        Order::Beside { spec, groups } => (
-            start_beside(spec, groups, &place, &task_filters)?,
-            CapabilitySet::KILL,
-        ),
-        Order::Volume(copy) => (
-            start_copy(copy, &place, beside, &task_filters)?,
-            CapabilitySet::empty(),
-        ),
+    let started = match order {
+        Order::Beside { spec, groups } => start_beside(spec, groups, &place, &task_filters)?,
+        Order::Volume(copy) => start_copy(copy, &place, beside, &task_filters)?,
+    };
+    let kept = match order {
+        Order::Beside { .. } => CapabilitySet::KILL, // over the task, whose user namespace this process joined
+        Order::Volume(_) => CapabilitySet::empty(),
     };
     capabilities::keep(kept).step("give up its own privileges")?;
     own_filters.load().step("filter its own system calls")?;
@@ -98,33 +94,34 @@ fn start(order: &Order, mut beside: impl Iterator<Item = OwnedFd>) -> Started {
 /// Executes a program beside a task.
 fn start_beside(spec: &ExecSpec, groups: &Groups, task: &OwnedFd, filters: &Filters) -> Started {
     soften()?;
-    let entrances = open_entrances(groups)?;
+    let enter_groups = groups.entrance()?;
     // The folder of this process's namespaces shows them after it joined others, too.
     let own = File::open("/proc/self/ns").step("look at its network")?;
-    let network = || Ok(statat(&own, "net", AtFlags::empty())?.st_ino);
-    let outside: io::Result<u64> = network();
-    let outside = outside.step("look at its network")?;
+    let network = || statat(&own, "net", AtFlags::empty()).step("look at its network");
+    let outside = network()?.st_ino;
     join(task).step("join the task, which may have ended")?;
     // As it is, not as the order has it: who wrote that may want more than the task has.
-    let shares_network = network().step("look at its network")? == outside;
+    let reach = match network()?.st_ino == outside {
+        true => Reach::TaskInHostNetwork,
+        false => Reach::Task,
+    };
     // Except for what the kernel keeps beside: of a process that was somebody else, a plain user may not say which groups it is in.
     confine::act_as_namespace_root().step("become root of the namespace")?;
     let (ours, theirs) = streams(spec.terminal).step("make its streams")?;
-    let move_it = |process: &Process| Ok(limit(process, &entrances)?);
-    let (process, ()) = child::start(0, Some(BEGUN), move_it, |report| {
-        confine::become_namespace_root().step("become root of the namespace")?;
+    let (process, ()) = child::start(0, Some(BEGUN), enter_groups, |report| {
+        confine::become_namespace_root()?;
         let program = Program {
             spec: &spec.program,
             filters,
             streams: theirs.each_ref().map(AsFd::as_fd),
             terminal: spec.terminal.is_some(),
-            reach: Reach::Task { shares_network },
+            reach,
             copy: spec.copy.as_ref(),
             report,
         };
         program.run(&confine::resolve_user(&spec.program.user)?)
     })?;
-    confine::become_namespace_root().step("become root of the namespace")?;
+    confine::become_namespace_root()?;
     Ok((process, ours))
 }
 
@@ -135,20 +132,15 @@ fn start_copy(
     mut disk: impl Iterator<Item = OwnedFd>,
     filters: &Filters,
 ) -> Started {
-    let disk = match (disk.next(), disk.next()) {
-        (Some(mount), Some(key)) => Some(Disk {
-            folder: "root".to_owned(),
-            mount,
-            key: disk::read_key(&mut File::from(key)).step("receive the volume's key")?,
-        }),
-        _ => None,
-    };
+    let disk = disk.next().zip(disk.next());
+    let disk = disk.map(|(mount, key)| Disk::new("root".to_owned(), mount, File::from(key)));
+    let disk = disk.transpose().step("receive the volume's key")?;
     // By the current folder, not by descriptor: only that one moves along into a new mount namespace.
     rustix::process::fchdir(folder).step("enter the volume")?;
     mounts::enter_volume(disk.as_ref())?;
     drop(disk);
     let (ours, theirs) = streams(None).step("make its streams")?;
-    let map_ids = |process: &Process| Ok(write_maps(process, 0, IMAGE_RANGE.base()).step("map its ids")?);
+    let map_ids = |process: &Process| map_ids(process, IMAGE_RANGE);
     let (process, ()) = child::start(TASK_NAMESPACES, Some(BEGUN), map_ids, |report| {
         rustix::process::setsid().step("start a session")?;
         confine::connect(theirs.each_ref().map(AsFd::as_fd))?;
@@ -199,35 +191,17 @@ pub fn window_size(window: Window) -> Winsize {
 /// Tells the worker of the program's end. Where the worker is gone before it, the program is ended with all that it started in its
 /// session.
 fn watch(program: &Process, worker: &Connection) -> io::Result<()> {
-    let mut kill_at = None;
-    loop {
-        let mut waiting = vec![PollFd::new(&program.handle, PollFlags::IN)];
-        if kill_at.is_none() {
-            waiting.push(PollFd::new(worker, PollFlags::IN));
-        }
-        let left = kill_at.map(|at: Duration| at.saturating_sub(clock::monotonic()));
-        match poll(&mut waiting, left.map(clock::timespec).as_ref()) {
-            Err(rustix::io::Errno::INTR) => continue,
-            result => result?,
-        };
-        if !waiting[0].revents().is_empty() {
-            return end(program, worker);
-        }
-        match kill_at {
-            // The worker has nothing to say: what comes is the end of its socket.
-            None => {
-                signal(program, Signal::HUP);
-                kill_at = Some(clock::monotonic() + GRACE);
-            }
-            Some(at) if clock::monotonic() >= at => signal(program, Signal::KILL),
-            Some(_) => {}
+    // The worker has nothing to say: what comes from it is the end of its socket.
+    let either = [program.handle.as_fd(), worker.as_fd()];
+    let mut either = either.map(|it| PollFd::from_borrowed_fd(it, PollFlags::IN));
+    clock::wait(&mut either, None)?;
+    if !program.ends_within(Duration::ZERO)? {
+        signal(program, Signal::HUP);
+        if !program.ends_within(GRACE)? {
+            signal(program, Signal::KILL);
         }
     }
-}
-
-fn end(program: &Process, worker: &Connection) -> io::Result<()> {
-    let status = waitid(WaitId::PidFd(program.handle.as_fd()), WaitIdOptions::EXITED)?;
-    let _ = worker.send(&ExecEvent::Ended(cause(status.as_ref())), &[]); // nobody listens any more
+    let _ = worker.send(&ExecEvent::Ended(program.reap()?), &[]); // nobody listens any more
     Ok(())
 }
 
@@ -235,5 +209,5 @@ fn end(program: &Process, worker: &Connection) -> io::Result<()> {
 fn signal(program: &Process, signal: Signal) {
     let number = i32::try_from(program.pid).ok().and_then(Pid::from_raw);
     let _ = number.map(|group| kill_process_group(group, signal)); // before its session there is no group
-    let _ = pidfd_send_signal(&program.handle, signal); // gone already is as good
+    program.signal(signal);
 }

@@ -8,8 +8,8 @@ use crate::id_range::release_claims;
 use crate::launcher::{CLAIMS, open_data};
 use crate::place;
 use crate::rootless;
-use crate::sandbox::cgroup::{Groups, remove_empty, remove_with_members};
-use crate::tasks::TaskFolders;
+use crate::sandbox::cgroup::{Groups, remove_with_members};
+use crate::tasks::{TaskFolders, TaskRecord};
 use anyhow::{Context, bail};
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,7 +19,6 @@ use std::time::Duration;
 
 /// How long killed processes may take to go.
 const GONE: Duration = Duration::from_secs(20);
-const LOOK: Duration = Duration::from_millis(10);
 
 /// Writes down where the tasks' groups are, beside where they were: a launcher may be started elsewhere.
 pub(crate) fn remember_groups(state: &Path, cgroups: &Groups) -> io::Result<()> {
@@ -30,20 +29,19 @@ pub(crate) fn remember_groups(state: &Path, cgroups: &Groups) -> io::Result<()> 
 }
 
 fn remembered(state: &Path) -> io::Result<BTreeSet<PathBuf>> {
-    match fs::read(state.join("groups")) {
-        Ok(text) => Ok(serde_json::from_slice(&text)?),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
-        Err(error) => Err(error),
+    match place::if_there(fs::read(state.join("groups")))? {
+        Some(text) => Ok(serde_json::from_slice(&text)?),
+        None => Ok(BTreeSet::new()),
     }
 }
 
 /// At the end of a launcher without tasks.
 pub(crate) fn leave_nothing(data: &Path, cgroups: &Groups) {
-    let groups = cgroups
-        .folders()
-        .try_for_each(|folder| remove_empty(folder).map(drop));
     // What stays is an empty group or a claim that the next launcher of this folder has again.
-    if let Err(error) = groups.and_then(|()| release_claims(Path::new(CLAIMS), data)) {
+    if let Err(error) = cgroups
+        .remove()
+        .and_then(|_| release_claims(Path::new(CLAIMS), data))
+    {
         tracing::warn!(%error, "could not remove the empty control groups and id claims");
     }
 }
@@ -69,12 +67,8 @@ pub fn forget(data: &Path, worker_uid: u32, delete: bool) -> anyhow::Result<()> 
         let removed = || remove_with_members(group);
         wait_for(removed).with_context(|| format!("could not remove {}", group.display()))?;
     }
-    let gone = || {
-        records
-            .iter()
-            .try_fold(true, |gone, record| Ok(record.kill()? && gone))
-    };
-    wait_for(gone).context("a task does not end")?;
+    let kill = |gone, record: &TaskRecord| Ok(record.kill()? && gone);
+    wait_for(|| records.iter().try_fold(true, kill)).context("a task does not end")?;
     // They end with their tasks, and write down how into the folders that go next.
     let ended = || Ok(records.iter().all(|record| record.live_supervisor().is_none()));
     wait_for(ended).context("a supervisor does not end")?;
@@ -82,12 +76,7 @@ pub fn forget(data: &Path, worker_uid: u32, delete: bool) -> anyhow::Result<()> 
     release_claims(Path::new(CLAIMS), &data).context("could not give up the claimed ids")?;
     if delete {
         for folder in [data.join("worker"), state] {
-            match fs::remove_dir_all(&folder) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(error).with_context(|| format!("could not delete {}", folder.display()));
-                }
-                _ => {}
-            }
+            place::remove_all(&folder).with_context(|| format!("could not delete {}", folder.display()))?;
         }
         fs::remove_dir(&data).with_context(|| format!("could not delete {}", data.display()))?;
     }
@@ -95,20 +84,6 @@ pub fn forget(data: &Path, worker_uid: u32, delete: bool) -> anyhow::Result<()> 
 }
 
 /// Tries until it is done. Killed processes are gone soon, unless one hangs in the kernel.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "version 1 does not tell when a group is empty; no runtime is here"
-)]
-fn wait_for(mut done: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
-    let until = clock::monotonic() + GONE;
-    while !done()? {
-        if clock::monotonic() >= until {
-            return Err(io::Error::new(
-                io::ErrorKind::TimedOut,
-                "killed processes do not go",
-            ));
-        }
-        std::thread::sleep(LOOK);
-    }
-    Ok(())
+fn wait_for(is_done: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
+    clock::retry(GONE, "killed processes do not go", is_done)
 }

@@ -8,6 +8,7 @@
 
 use crate::message::{Refusal, RefusalCode};
 use crate::place;
+use crate::sandbox::Step;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::fs;
@@ -87,11 +88,7 @@ impl IdRanges {
     /// A range that nothing uses. The caller writes it down before using it.
     pub(crate) fn allocate(&mut self) -> Result<IdRange, Refusal> {
         if self.free.is_empty() {
-            let failed = |error| {
-                let message = format!("could not claim an id range: {error}");
-                Refusal::new(RefusalCode::Internal, message)
-            };
-            self.grow().map_err(failed)?;
+            self.grow().step_as(RefusalCode::Internal, "claim an id range")?;
         }
         let none = || Refusal::busy("all id ranges of this host are in use; remove exited tasks");
         self.free.pop_front().ok_or_else(none)
@@ -181,11 +178,17 @@ pub(crate) fn taken_by_accounts(passwd: &str, sub_ids: &str) -> Vec<(u32, u32)> 
     let accounts = passwd
         .lines()
         .filter_map(|line| Some((line.split(':').nth(2)?.parse().ok()?, 1)));
-    let subordinate = sub_ids.lines().filter_map(|line| {
-        let mut fields = line.split(':').skip(1);
-        Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
-    });
+    let subordinate = subordinate_ranges(sub_ids).map(|(_, first, count)| (first, count));
     accounts.chain(subordinate).collect()
+}
+
+/// Owner, first id and count of each line of subuid(5).
+pub(crate) fn subordinate_ranges(text: &str) -> impl Iterator<Item = (&str, u32, u32)> {
+    text.lines().filter_map(|line| {
+        let mut fields = line.trim().split(':');
+        let (owner, first, count) = (fields.next()?, fields.next()?, fields.next()?);
+        Some((owner, first.parse().ok()?, count.parse().ok()?))
+    })
 }
 
 #[cfg(test)]

@@ -5,9 +5,10 @@
 use crate::clock;
 use crate::connection::Connection;
 use crate::message::{DiffId, Refusal, RefusalCode};
-use crate::sandbox::sys::Process;
+use crate::program::Asker;
+use crate::sandbox::process::Process;
 use crate::unpack::{Job, Outcome};
-use rustix::process::{Signal, pidfd_send_signal};
+use rustix::process::Signal;
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -21,15 +22,6 @@ const MAX_WAITING: usize = 512;
 const TIMEOUT: Duration = Duration::from_secs(900);
 /// After this a job is tried again that could not begin.
 const AGAIN: Duration = Duration::from_secs(1);
-
-/// Who wants to know how something ended: a request of one of the programs that were, one after the other, connected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Asker {
-    /// Over which connection it came: answers to an earlier program are dropped.
-    pub link: u64,
-    /// Its number for the request.
-    pub request: u64,
-}
 
 /// What is worked on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,8 +74,7 @@ impl Jobs {
         // What is to go, goes: a task's own volumes are removed when it ends, and nobody would ask again.
         let layers = self.waiting.iter().filter(|it| it.subject.is_layer());
         if layers.count() >= MAX_WAITING && work.job != Job::Remove {
-            let message = "too many layers at once, try again";
-            return Err(Refusal::new(RefusalCode::Busy, message));
+            return Err(Refusal::busy("too many layers at once, try again"));
         }
         self.waiting.push_back(work);
         Ok(())
@@ -124,13 +115,11 @@ impl Jobs {
                 Ok(Some((outcome, _))) => outcome,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && now < running.deadline => continue,
                 _ => {
-                    let _ = pidfd_send_signal(&running.process.handle, Signal::KILL); // or it is gone
-                    Err(match running.work.subject.is_layer() {
-                        true => Refusal::new(
-                            RefusalCode::HostileLayer,
-                            "the unpacker stopped: the layer is over its limits",
-                        ),
-                        false => Refusal::new(RefusalCode::Busy, "it takes too long to remove the volume"),
+                    running.process.signal(Signal::KILL);
+                    let over = "the unpacker stopped: the layer is over its limits";
+                    Err(match running.work.subject {
+                        Subject::Layer(_) => Refusal::new(RefusalCode::HostileLayer, over),
+                        Subject::Volume(_) => Refusal::busy("it takes too long to remove the volume"),
                     })
                 }
             };
@@ -142,12 +131,8 @@ impl Jobs {
     /// A job that may begin.
     pub(crate) fn next_due(&mut self) -> Option<Work> {
         let is_due = |work: &Work| {
-            let kind = work.subject.is_layer();
-            let same = self
-                .running
-                .iter()
-                .filter(|it| it.work.subject.is_layer() == kind);
-            same.count() < AT_ONCE && !self.is_busy(&work.subject)
+            let is_alike = |it: &&Running| it.work.subject.is_layer() == work.subject.is_layer();
+            self.running.iter().filter(is_alike).count() < AT_ONCE && !self.is_busy(&work.subject)
         };
         let number = self.waiting.iter().position(is_due)?;
         self.waiting.remove(number)

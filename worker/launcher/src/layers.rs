@@ -5,6 +5,7 @@
 use crate::id_range::IMAGE_RANGE;
 use crate::message::{DiffId, LayerRecord, Refusal, RefusalCode, Reply};
 use crate::place;
+use crate::sandbox::Step;
 use crate::sandbox::mounts::Owner;
 use crate::unpack::{Job, Outcome};
 use rustix::fs::{Mode, fchmod, mkdirat};
@@ -13,17 +14,13 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-#[derive(Debug)]
-struct Layer {
-    record: LayerRecord,
-    verified: bool,
-}
-
 /// All layers of this launcher.
 #[derive(Debug)]
 pub(crate) struct Layers {
     folder: PathBuf,
-    known: BTreeMap<DiffId, Layer>,
+    known: BTreeMap<DiffId, LayerRecord>,
+    /// Those of them that may be used.
+    verified: BTreeSet<DiffId>,
 }
 
 impl Layers {
@@ -37,23 +34,20 @@ impl Layers {
             let record = fs::read(path.join("record")).ok();
             let record = record.filter(|_| path.extension().is_none());
             match record.and_then(|text| serde_json::from_slice::<LayerRecord>(&text).ok()) {
-                Some(record) => drop(known.insert(
-                    record.diff_id.clone(),
-                    Layer {
-                        record,
-                        verified: false,
-                    },
-                )),
+                Some(record) => drop(known.insert(record.diff_id.clone(), record)),
                 None => discard(&path),
             }
         }
-        Ok(Layers { folder, known })
+        Ok(Layers {
+            folder,
+            known,
+            verified: BTreeSet::new(),
+        })
     }
 
     /// The record of a layer that may be used.
     pub(crate) fn verified(&self, diff_id: &DiffId) -> Option<&LayerRecord> {
-        let layer = self.known.get(diff_id).filter(|layer| layer.verified);
-        layer.map(|layer| &layer.record)
+        self.known.get(self.verified.get(diff_id)?)
     }
 
     /// Whether there is such a layer, verified or not.
@@ -64,12 +58,12 @@ impl Layers {
     /// From now on the layer is not there, though its folder is until it was removed.
     pub(crate) fn forget(&mut self, diff_id: &DiffId) {
         self.known.remove(diff_id);
+        self.verified.remove(diff_id);
     }
 
     /// The records after one.
     pub(crate) fn after(&self, after: Option<&DiffId>) -> impl Iterator<Item = &LayerRecord> {
-        let rest = self.known.iter().filter(move |(id, _)| Some(*id) > after);
-        rest.map(|(_, layer)| &layer.record)
+        self.known.values().filter(move |it| Some(&it.diff_id) > after)
     }
 
     /// The folders of verified layers for a root, topmost first, relative to the launcher's folder.
@@ -91,7 +85,7 @@ impl Layers {
 
     /// The folder that a job works on.
     pub(crate) fn prepare(&self, diff_id: &DiffId, job: &Job) -> io::Result<PathBuf> {
-        if !matches!(job, Job::Unpack { .. }) {
+        if !matches!(job, Job::Unpack(_)) {
             return Ok(self.path(diff_id));
         }
         let path = self.partial(diff_id);
@@ -107,15 +101,12 @@ impl Layers {
         job: &Job,
         outcome: Outcome,
     ) -> Result<Reply, Refusal> {
-        if outcome.is_err() && matches!(job, Job::Unpack { .. }) {
+        if outcome.is_err() && matches!(job, Job::Unpack(_)) {
             discard(&self.partial(diff_id));
         }
         let totals = outcome?;
-        let failed = |error: io::Error| {
-            Refusal::new(RefusalCode::Internal, format!("could not store a layer: {error}"))
-        };
         match job {
-            Job::Unpack { .. } => {
+            Job::Unpack(_) => {
                 let record = LayerRecord {
                     diff_id: diff_id.clone(),
                     tree_digest: totals.tree_digest,
@@ -123,22 +114,21 @@ impl Layers {
                     bytes: totals.bytes,
                     masks: totals.masks,
                 };
-                self.publish(&record).map_err(failed)?;
-                let layer = Layer {
-                    record: record.clone(),
-                    verified: true,
-                };
-                self.known.insert(diff_id.clone(), layer);
+                let stored = self.publish(&record);
+                stored.step_as(RefusalCode::Internal, "store a layer")?;
+                self.known.insert(diff_id.clone(), record.clone());
+                self.verified.insert(diff_id.clone());
                 Ok(Reply::Layer(record))
             }
             Job::Verify => {
-                let layer = self.known.get_mut(diff_id).ok_or_else(|| {
+                let record = self.known.get(diff_id).ok_or_else(|| {
                     Refusal::new(RefusalCode::UnknownLayer, format!("there is no layer {diff_id}"))
                 })?;
-                layer.verified = layer.record.tree_digest == totals.tree_digest;
-                if layer.verified {
-                    return Ok(Reply::Layer(layer.record.clone()));
+                if record.tree_digest == totals.tree_digest {
+                    self.verified.insert(diff_id.clone());
+                    return Ok(Reply::Layer(record.clone()));
                 }
+                self.verified.remove(diff_id);
                 let message =
                     format!("the unpacked layer {diff_id} was changed on disk; remove and unpack it again");
                 Err(Refusal::new(RefusalCode::DigestMismatch, message))
@@ -149,7 +139,8 @@ impl Layers {
                     .iter()
                     .try_for_each(|name| fs::remove_dir(path.join(name)));
                 let removed = emptied.and_then(|()| fs::remove_dir_all(path));
-                removed.map(|()| Reply::Done).map_err(failed)
+                removed.step_as(RefusalCode::Internal, "remove a layer")?;
+                Ok(Reply::Done)
             }
         }
     }

@@ -3,7 +3,7 @@
 //! The supervisor appends to `current`; when that is full it becomes `previous`, and the old
 //! `previous` is gone. A reader holds descriptors, not names: it reads a file to its
 //! closing record, which says whether to ask for the next one ([`Stream::Continued`]) or that the
-//! task has ended ([`Stream::End`]). A file starts with [`MAGIC`] and its number, so that a reader that was
+//! task has ended ([`Stream::End`]). A file starts with `MAGIC` and its number, so that a reader that was
 //! away too long sees the gap. Bytes are the task's own, control characters and all; who shows them to a
 //! person cleans them.
 
@@ -12,7 +12,7 @@ use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 
 /// How a file starts, followed by its number (u64, little endian).
-pub const MAGIC: [u8; 8] = *b"BHLOG-1\n";
+const MAGIC: [u8; 8] = *b"BHLOG-1\n";
 /// Bytes before the first record.
 pub const HEADER_BYTES: usize = 16;
 /// Bytes of one record's content. A longer line is several records, of which the last ends with a newline.
@@ -74,6 +74,12 @@ impl Record {
 #[error("not a log file, or a damaged one")]
 pub struct DamagedLog;
 
+/// The number of the file that begins with this header.
+pub fn file_number(header: &[u8; HEADER_BYTES]) -> Result<u64, DamagedLog> {
+    let number = header.strip_prefix(&MAGIC).ok_or(DamagedLog)?;
+    Ok(u64::from_le_bytes(number.try_into().expect("eight bytes")))
+}
+
 /// Turns the bytes of one file, in whatever pieces they are read, into records.
 #[derive(Debug, Default)]
 pub struct Decoder {
@@ -95,11 +101,7 @@ impl Decoder {
             let Some((header, after)) = rest.split_first_chunk::<HEADER_BYTES>() else {
                 return Ok(Vec::new());
             };
-            let (magic, number) = header.split_at(MAGIC.len());
-            if magic != MAGIC {
-                return Err(DamagedLog);
-            }
-            self.number = Some(u64::from_le_bytes(number.try_into().expect("eight bytes")));
+            self.number = Some(file_number(header)?);
             rest = after;
         }
         let mut records = Vec::new();

@@ -516,6 +516,14 @@ impl TaskSpec {
         !self.secrets.is_empty() || self.volumes.iter().any(|it| it.bytes > 0)
     }
 
+    /// Where its tmpfs, volumes and folders of the host are mounted.
+    pub(crate) fn mount_points(&self) -> impl Iterator<Item = &str> {
+        let in_memory = self.tmpfs.iter().map(|it| it.path.as_str());
+        let on_disk = self.volumes.iter().map(|it| it.path.as_str());
+        let of_host = self.folders().map(|it| it.path.as_str());
+        in_memory.chain(on_disk).chain(of_host)
+    }
+
     /// What it has of the host that is mounted; devices are not.
     pub(crate) fn folders(&self) -> impl Iterator<Item = &HostFolder> {
         self.host_folders.iter().filter(|it| !it.is_device())
@@ -686,8 +694,6 @@ pub enum ExitCause {
     Code(i32),
     /// A signal ended it.
     Signal(i32),
-    /// It never ran; the reason is in the message.
-    NeverRan,
     /// Its supervisor or the host ended with it; nobody saw how.
     Lost,
 }

@@ -4,10 +4,11 @@
 //! its hosts than is offered there.
 
 use crate::message::{MAX_OFFER_BYTES, MAX_OFFERS, Offer, Resource};
-use crate::spec::is_plain;
+use crate::place::if_there;
+use crate::spec::{is_name, is_plain};
 use anyhow::{Context, bail};
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -30,9 +31,8 @@ pub(crate) struct Offers {
 /// like `gpu=2`. No file: nothing is.
 pub(crate) fn read(path: &Path) -> anyhow::Result<Offers> {
     let place = path.display();
-    let file = match File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Offers::default()),
-        file => file.with_context(|| format!("could not open {place}"))?,
+    let Some(file) = if_there(File::open(path)).with_context(|| format!("could not open {place}"))? else {
+        return Ok(Offers::default());
     };
     let facts = file.metadata()?;
     if facts.uid() != 0 || facts.mode() & 0o022 != 0 {
@@ -92,13 +92,9 @@ fn parse(text: &str) -> anyhow::Result<Offers> {
 /// `gpu=2`.
 fn resource(line: &str) -> Option<Resource> {
     let (name, amount) = line.split_once('=')?;
-    let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-    let is_name = (1..=63).contains(&name.len()) && name.bytes().all(plain);
-    let amount = amount.parse().ok().filter(|it| *it > 0 && is_name)?;
-    Some(Resource {
-        name: name.to_owned(),
-        amount,
-    })
+    let amount = amount.parse().ok().filter(|it| *it > 0 && is_name(name, 63))?;
+    let name = name.to_owned();
+    Some(Resource { name, amount })
 }
 
 /// Who may write around a folder can put a link in its place, which would lead anywhere.

@@ -4,13 +4,13 @@
 //! container may neither change owners nor pass over modes; so what is to be another user's is made as that user.
 
 use crate::sandbox::mounts::Owner;
-use rustix::fs::{CWD, Mode, OFlags, fchmod, fstat, openat};
+use rustix::fs::{AtFlags, CWD, Gid, Mode, OFlags, Uid, chownat, fchmod, fstat, openat};
 use rustix::io::Errno;
 use rustix::path::Arg;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 /// Opens a folder itself, not where a link leads.
@@ -24,24 +24,17 @@ pub(crate) fn make_folders(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// What is in a folder.
-pub(crate) fn names(folder: &Path) -> io::Result<Vec<String>> {
-    let entries = fs::read_dir(folder)?;
-    let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
-    names.collect()
-}
-
-/// What is to go may be gone already.
-pub(crate) fn there_no_more(removed: io::Result<()>) -> io::Result<()> {
-    match removed {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
+/// Takes a missing file for an answer rather than an error.
+pub(crate) fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
     }
 }
 
 /// Removes a folder, if it is there, with all that is in it.
 pub(crate) fn remove_all(folder: &Path) -> io::Result<()> {
-    there_no_more(fs::remove_dir_all(folder))
+    if_there(fs::remove_dir_all(folder)).map(drop)
 }
 
 /// A folder of this user, there already or new, which gets exactly this mode. One of somebody else is refused: its owner
@@ -102,17 +95,24 @@ pub(crate) fn let_group_pass(path: &Path) -> io::Result<()> {
     Ok(fchmod(&folder, Mode::from_raw_mode(0o2710))?)
 }
 
-/// Makes a file that only this user may open.
-pub(crate) fn new_file(path: &Path) -> io::Result<File> {
-    let mut options = File::options();
-    options.write(true).create_new(true).mode(0o600).open(path)
+/// Makes a file that is not there yet, to be written.
+pub(crate) fn create_file(below: impl AsFd, name: impl Arg, mode: u32) -> io::Result<File> {
+    let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(openat(below, name, flags, Mode::from_raw_mode(mode))?.into())
+}
+
+/// Changes the owner of an entry of a folder, not of what a link leads to. The empty name means the descriptor's own file.
+pub(crate) fn give(below: impl AsFd, name: impl Arg, uid: u32, gid: u32) -> io::Result<()> {
+    let (uid, gid) = (Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)));
+    let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH;
+    Ok(chownat(below, name, uid, gid, flags)?)
 }
 
 /// Writes a file for its owner alone, at once or not at all. A link in its place, or in its draft's, is replaced.
 pub(crate) fn write(path: &Path, content: &[u8]) -> io::Result<()> {
     let draft = path.with_extension("draft");
-    there_no_more(fs::remove_file(&draft))?;
-    new_file(&draft)?.write_all(content)?;
+    if_there(fs::remove_file(&draft))?;
+    create_file(CWD, &draft, 0o600)?.write_all(content)?;
     fs::rename(&draft, path)
 }
 

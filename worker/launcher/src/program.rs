@@ -1,19 +1,22 @@
 //! The programs beside the launcher, worker and proxy, as its children: each started with one socket and hardly a right, and started again when
 //! it ends.
 
+use crate::clock;
 use crate::connection::Connection;
-use crate::role;
+use crate::message::{Envelope, FromLauncher, Request};
+use crate::role::{self, Roles};
 use crate::sandbox::capabilities;
-use crate::sandbox::sys::Process;
+use crate::sandbox::process::Process;
+use anyhow::Context;
+use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{Access, CWD, Mode, OFlags, access, openat};
 use rustix::process::{Signal, pidfd_send_signal};
 use rustix::thread::CapabilitySet;
+use std::collections::VecDeque;
 use std::ffi::{OsStr, OsString};
-use std::fmt;
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -21,6 +24,18 @@ use std::time::Duration;
 const WAITS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 /// A program that ran this long had started well.
 const RAN_WELL: Duration = Duration::from_secs(10);
+/// Messages waiting for a program that does not read; after that it is beyond help and restarted.
+const MAX_OUTGOING: usize = 4_096;
+
+/// What worker and proxy get of the environment. Nothing else of it is their business. Those of proxies say how places outside are reached.
+const ENVIRONMENT: &[&str] = &[
+    "RUST_LOG",
+    "RUST_BACKTRACE",
+    "HTTPS_PROXY",
+    "NO_PROXY",
+    #[cfg(feature = "planted")]
+    "BULKHEAD_PLANTED",
+];
 
 /// The current folder by an absolute name, which the worker's libraries want, and which no closed folder above is in the way of.
 const HERE: &str = "/proc/self/cwd/.";
@@ -29,7 +44,7 @@ const HERE: &str = "/proc/self/cwd/.";
 pub(crate) const DATA: &str = "--data";
 
 /// Which of the programs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Program {
     /// Has the node's key, and runs tasks.
     Worker,
@@ -37,38 +52,18 @@ pub(crate) enum Program {
     Proxy,
 }
 
-impl Program {
-    /// Both.
-    pub(crate) const ALL: [Program; 2] = [Program::Worker, Program::Proxy];
-
-    /// What its first stage is called.
-    fn stage(self) -> &'static str {
-        match self {
-            Self::Worker => "bulkhead-run-worker",
-            Self::Proxy => "bulkhead-run-proxy",
-        }
-    }
-
-    /// What it keeps of the launcher's capabilities: the proxy opens published ports.
-    fn capabilities(self) -> CapabilitySet {
-        match self {
-            Self::Worker => CapabilitySet::empty(),
-            Self::Proxy => CapabilitySet::NET_BIND_SERVICE,
-        }
-    }
+/// Who waits for an answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Asker {
+    pub program: Program,
+    /// Which of the program's runs asked: answers to an earlier one are dropped.
+    pub run: u64,
+    /// Its number for the request.
+    pub request: u64,
 }
 
-impl fmt::Display for Program {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Worker => "worker",
-            Self::Proxy => "proxy",
-        })
-    }
-}
-
-/// The stage between launcher and program: gives up privileges, then becomes the program. It returns only when that failed.
-pub(crate) fn become_program(program: Program) -> io::Result<()> {
+/// The stage between launcher and program: gives up all privileges but those `kept`, then becomes the program. It returns only when that failed.
+pub(crate) fn become_program(kept: CapabilitySet) -> io::Result<()> {
     let mut arguments = std::env::args_os().skip(1);
     let uid = arguments.next().and_then(|uid| uid.to_str()?.parse().ok());
     let (Some(uid), Some(path)) = (uid, arguments.next()) else {
@@ -83,7 +78,7 @@ pub(crate) fn become_program(program: Program) -> io::Result<()> {
     let opened = openat(CWD, &path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     // A launcher with few capabilities, as in a container, may not enter it; there the program finds it by its path.
     let _ = std::env::set_current_dir(data.as_deref().map_or(OsStr::new("/"), OsString::as_os_str));
-    capabilities::become_user(uid, program.capabilities()).map_err(|error| {
+    capabilities::become_user(uid, kept).map_err(|error| {
         let what = format!("could not become user {uid}, which takes CAP_SETUID and CAP_SETGID: {error}");
         io::Error::new(error.kind(), what)
     })?;
@@ -102,85 +97,144 @@ pub(crate) fn become_program(program: Program) -> io::Result<()> {
     Err(Command::new(opened).arg0(path).args(arguments).exec())
 }
 
-/// A program's life.
+/// Worker or proxy as a child of the launcher: its process, and the connection to it.
 #[derive(Debug)]
-pub(crate) struct Life {
-    program: Program,
+pub(crate) struct Child {
+    pub program: Program,
     /// Those of its first stage: the user, the program, and its own.
     arguments: Vec<OsString>,
-    env: Vec<(String, String)>,
+    /// Its process, and when that started.
     running: Option<(Process, Duration)>,
+    /// How often it was started.
+    pub runs: u64,
     wait: Duration,
     start_at: Duration,
+    connection: Option<Connection>,
+    outgoing: VecDeque<(FromLauncher, Vec<OwnedFd>)>,
+    /// Its request for a socket to the other program, until that one wants one too.
+    pub meeting: Option<Asker>,
 }
 
-impl Life {
-    /// The program at `path`, to be started as `uid` at once.
-    pub(crate) fn new(
-        program: Program,
-        (uid, path): (u32, &Path),
-        arguments: impl IntoIterator<Item = OsString>,
-        env: &[(String, String)],
-    ) -> Life {
-        let stage = [uid.to_string().into(), path.into()];
-        Life {
+impl Child {
+    /// A program that is to be started at once, by a first stage with these arguments.
+    pub(crate) fn new(program: Program, arguments: Vec<OsString>) -> Child {
+        Child {
             program,
-            arguments: stage.into_iter().chain(arguments).collect(),
-            env: env.to_vec(),
+            arguments,
             running: None,
+            runs: 0,
             wait: WAITS.0,
             start_at: Duration::ZERO,
+            connection: None,
+            outgoing: VecDeque::new(),
+            meeting: None,
         }
     }
 
-    /// Which program's.
-    pub(crate) fn program(&self) -> Program {
-        self.program
-    }
-
-    /// Starts the program when it is time, and gives the launcher's end of its socket.
-    pub(crate) fn start_if_due(
-        &mut self,
-        launcher: BorrowedFd<'_>,
-        now: Duration,
-    ) -> io::Result<Option<Connection>> {
-        if self.running.is_some() || now < self.start_at {
-            return Ok(None);
+    fn name(&self) -> &'static str {
+        match self.program {
+            Program::Worker => "worker",
+            Program::Proxy => "proxy",
         }
-        let (connection, process) = role::start(launcher, self.program.stage(), &self.arguments, &self.env)?;
-        tracing::info!(program = %self.program, pid = process.pid, "started");
-        self.running = Some((process, now));
-        Ok(Some(connection))
     }
 
-    /// How long until it is due.
-    pub(crate) fn due_in(&self, now: Duration) -> Option<Duration> {
-        self.running.is_none().then(|| self.start_at.saturating_sub(now))
+    /// Starts the program if it is wanted and due, and kills one that closed its socket or sent nonsense.
+    pub(crate) fn look_after(&mut self, is_wanted: bool, roles: &Roles) -> anyhow::Result<()> {
+        let (program, now) = (self.name(), clock::monotonic());
+        if is_wanted && self.due_at().is_some_and(|at| now >= at) {
+            let mut command = roles.command(&format!("bulkhead-run-{program}"));
+            command.envs(std::env::vars().filter(|(name, _)| ENVIRONMENT.contains(&name.as_str())));
+            let started = role::start(command.args(&self.arguments));
+            let (connection, process) = started.with_context(|| format!("could not start the {program}"))?;
+            tracing::info!(%program, pid = process.pid, "started");
+            self.running = Some((process, now));
+            self.connection = Some(connection);
+            self.runs += 1;
+        }
+        if self.connection.is_none() {
+            self.signal(Signal::KILL);
+        }
+        Ok(())
     }
 
-    /// A child ended. True when it was this one.
-    pub(crate) fn ended(&mut self, pid: u32, now: Duration) -> bool {
-        let Some((_, since)) = self.running.take_if(|(process, _)| process.pid == pid) else {
-            return false;
-        };
-        (self.wait, self.start_at) = next_start(self.wait, now.saturating_sub(since), now);
-        tracing::warn!(program = %self.program, pid, "ended");
-        true
+    /// When it may be started; `None` while it runs.
+    pub(crate) fn due_at(&self) -> Option<Duration> {
+        self.running.is_none().then_some(self.start_at)
     }
 
-    /// Sends the program a signal, if it runs. `false` when that is not allowed: a launcher in a container may not
-    /// signal another user's process; then closing its socket has to do.
-    pub(crate) fn signal(&self, signal: Signal) -> bool {
-        let sent = self
-            .running
-            .as_ref()
-            .map(|(process, _)| pidfd_send_signal(&process.handle, signal));
-        sent != Some(Err(rustix::io::Errno::PERM))
+    /// A child of the launcher ended, which may be this one.
+    pub(crate) fn ended(&mut self, pid: u32) {
+        if let Some((_, since)) = self.running.take_if(|(process, _)| process.pid == pid) {
+            let now = clock::monotonic();
+            (self.wait, self.start_at) = next_start(self.wait, now.saturating_sub(since), now);
+            tracing::warn!(program = %self.name(), pid, "ended");
+            self.disconnect();
+        }
     }
 
-    /// Whether it runs.
-    pub(crate) fn is_running(&self) -> bool {
-        self.running.is_some()
+    /// Sends the program a signal, if it runs. A launcher in a container may not signal another user's process; then closing its socket has to do.
+    pub(crate) fn signal(&mut self, signal: Signal) {
+        if let Some((process, _)) = &self.running
+            && pidfd_send_signal(&process.handle, signal) == Err(rustix::io::Errno::PERM)
+        {
+            self.disconnect();
+        }
+    }
+
+    /// Closes its socket, and forgets what it was still to hear.
+    pub(crate) fn disconnect(&mut self) {
+        self.connection = None;
+        self.meeting = None;
+        self.outgoing.clear();
+    }
+
+    /// What to wait for: its requests, and room for what it has not read yet.
+    pub(crate) fn source(&self) -> Option<PollFd<'_>> {
+        let mut flags = PollFlags::IN;
+        flags.set(PollFlags::OUT, !self.outgoing.is_empty());
+        Some(PollFd::new(self.connection.as_ref()?, flags))
+    }
+
+    /// Its next request, if one is there.
+    pub(crate) fn receive(&mut self) -> Option<(Asker, Request, Vec<OwnedFd>)> {
+        match self.connection.as_ref()?.receive() {
+            Ok(Some((Envelope { id, request }, descriptors))) => {
+                let asker = Asker {
+                    program: self.program,
+                    run: self.runs,
+                    request: id,
+                };
+                return Some((asker, request, descriptors));
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
+            Err(error) => tracing::warn!(program = %self.name(), %error, "it sent something unreadable"),
+            Ok(None) => {}
+        }
+        self.disconnect();
+        None
+    }
+
+    /// Queues a message, if the program is connected.
+    pub(crate) fn tell(&mut self, message: FromLauncher, descriptors: Vec<OwnedFd>) {
+        if self.connection.is_some() {
+            self.outgoing.push_back((message, descriptors));
+        }
+    }
+
+    /// Sends what the program takes now.
+    pub(crate) fn flush(&mut self) {
+        while let (Some(connection), Some((message, descriptors))) = (&self.connection, self.outgoing.front())
+        {
+            let may_wait = self.outgoing.len() < MAX_OUTGOING;
+            match connection.send(message, &Vec::from_iter(descriptors.iter().map(AsFd::as_fd))) {
+                Ok(()) => drop(self.outgoing.pop_front()),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock && may_wait => return,
+                Err(error) => {
+                    tracing::warn!(program = %self.name(), %error, "it cannot be told; it will be started again");
+                    self.disconnect();
+                }
+            }
+        }
     }
 }
 

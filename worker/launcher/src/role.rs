@@ -4,37 +4,93 @@
 //! environment, and with one socket, over which it says what to do.
 
 use crate::connection::{Connection, take_channel};
-use crate::program::{Program, become_program};
-use crate::sandbox::sys::Process;
-use crate::sandbox::{SetupError, Step};
+use crate::message::Refusal;
+use crate::program::become_program;
+use crate::sandbox::Step;
+use crate::sandbox::process::Process;
+use crate::sandbox::seccomp::Filters;
 use crate::{exec, supervisor, unpack};
+use anyhow::Context;
 use nix::sys::signal::SigSet;
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
-use std::ffi::{OsStr, OsString};
-use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
+use rustix::thread::CapabilitySet;
+use serde::Serialize;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// Starts `program`, which is a file without a name, as `name`. The other end of the socket is its standard input.
-pub(crate) fn start(
-    program: BorrowedFd<'_>,
-    name: &str,
-    arguments: &[OsString],
-    env: &[(String, String)],
-) -> io::Result<(Connection, Process)> {
+/// This program and the system call filters of its roles, as files in memory that nobody, root included, can change: supervisors run in
+/// reach of hostile tasks (CVE-2019-5736).
+#[derive(Debug)]
+pub(crate) struct Roles {
+    program: OwnedFd,
+    /// A task's filters.
+    pub task_filters: OwnedFd,
+    /// A supervisor's.
+    pub supervisor_filters: OwnedFd,
+    /// An unpacker's.
+    pub unpacker_filters: OwnedFd,
+    /// Those of what watches a program beside a task.
+    pub exec_filters: OwnedFd,
+}
+
+impl Roles {
+    /// Copies the program and compiles the filters.
+    pub(crate) fn new() -> anyhow::Result<Roles> {
+        let filters = |name, calls: &str| sealed(name, &Filters::from_list(calls)?.to_bytes());
+        let program = fs::read("/proc/self/exe").and_then(|it| sealed("bulkhead", &it));
+        Ok(Roles {
+            program: program.context("could not copy this program into memory")?,
+            task_filters: sealed("task-filters", &Filters::for_tasks()?.to_bytes())?,
+            supervisor_filters: filters("supervisor-filters", supervisor::SYSTEM_CALLS)?,
+            unpacker_filters: filters("unpacker-filters", unpack::SYSTEM_CALLS)?,
+            exec_filters: filters("exec-filters", &format!("{} kill", supervisor::SYSTEM_CALLS))?,
+        })
+    }
+
+    /// The command that runs this program as `name`, without an environment.
+    pub(crate) fn command(&self, name: &str) -> Command {
+        let mut command = Command::new(format!("/proc/self/fd/{}", self.program.as_raw_fd()));
+        command.arg0(name).env_clear();
+        command
+    }
+
+    /// Starts the role `name` and sends it its order, with descriptors beside it. `label` is for people who list the processes.
+    pub(crate) fn order<'a>(
+        &self,
+        name: &str,
+        label: Option<&str>,
+        order: &impl Serialize,
+        beside: impl IntoIterator<Item = &'a OwnedFd>,
+    ) -> io::Result<(Connection, Process)> {
+        let (channel, process) = start(self.command(name).args(label))?;
+        channel.send(order, &Vec::from_iter(beside.into_iter().map(AsFd::as_fd)))?;
+        Ok((channel, process))
+    }
+}
+
+fn sealed(name: &str, content: &[u8]) -> io::Result<OwnedFd> {
+    let file = memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
+    let mut file = File::from(file);
+    file.write_all(content)?;
+    let seals = SealFlags::WRITE | SealFlags::GROW | SealFlags::SHRINK | SealFlags::SEAL;
+    fcntl_add_seals(&file, seals)?;
+    Ok(file.into())
+}
+
+/// Starts a command whose standard input is the other end of the socket. The command holds that end until it is dropped.
+pub(crate) fn start(command: &mut Command) -> io::Result<(Connection, Process)> {
     let (ours, theirs) = Connection::pair()?;
-    let mut command = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()));
-    command.arg0(name).args(arguments).stdin(OwnedFd::from(theirs));
-    let pid = command.env_clear().envs(env.iter().cloned()).spawn()?.id();
+    let child = command.stdin(OwnedFd::from(theirs)).spawn()?;
     // It was not waited for yet: the number is its own.
-    let number = Pid::from_raw(pid.cast_signed()).ok_or(io::ErrorKind::InvalidData)?;
-    let handle = pidfd_open(number, PidfdFlags::empty())?;
-    Ok((ours, Process { pid, handle }))
+    Ok((ours, Process::open(child.id())?))
 }
 
 /// The next descriptor that came beside an order.
-pub(crate) fn next(beside: &mut impl Iterator<Item = OwnedFd>) -> Result<OwnedFd, SetupError> {
+pub(crate) fn next(beside: &mut impl Iterator<Item = OwnedFd>) -> Result<OwnedFd, Refusal> {
     let descriptor = beside.next().ok_or(io::ErrorKind::InvalidInput);
     descriptor.step("receive what it needs")
 }
@@ -45,8 +101,9 @@ pub fn play(name: &OsStr) -> Option<io::Result<()>> {
         b"bulkhead-supervisor" => || supervisor::run(channel()?),
         b"bulkhead-exec" => || exec::run(channel()?),
         b"bulkhead-unpacker" => || unpack::run(channel()?),
-        b"bulkhead-run-worker" => || become_program(Program::Worker),
-        b"bulkhead-run-proxy" => || become_program(Program::Proxy),
+        b"bulkhead-run-worker" => || become_program(CapabilitySet::empty()),
+        // It opens published ports.
+        b"bulkhead-run-proxy" => || become_program(CapabilitySet::NET_BIND_SERVICE),
         _ => return None,
     };
     // The launcher blocks those of which it hears by a descriptor.

@@ -6,14 +6,15 @@
 //!
 //! A task's namespace is inside the launcher's. One that is started again goes back to where the tasks are.
 
-use crate::id_range::{IDS, IMAGE_RANGE};
+use crate::id_range::{IDS, IMAGE_RANGE, subordinate_ranges};
+use crate::message::Refusal;
 use crate::sandbox::mounts::leave_mounts;
-use crate::sandbox::sys::{self, Fork};
+use crate::sandbox::user::line_with;
+use crate::sandbox::{child, sys};
 use crate::tasks::{ProcessId, read_record};
 use anyhow::{Context, bail};
 use nix::sched::{CloneFlags, setns, unshare};
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
 use std::path::Path;
 use std::process::Command;
 
@@ -50,34 +51,21 @@ fn of_tasks(data: &Path) -> Option<File> {
 
 /// Makes a user namespace. The ids are mapped from outside, by a copy of this process.
 fn make(worker_uid: u32) -> anyhow::Result<()> {
-    let (mut wait, made) = io::pipe()?;
-    let (mut told, tell) = io::pipe()?;
     let target = std::process::id();
-    let Fork::Parent(_mapper) = sys::fork(0).context("could not copy this process")? else {
-        drop((made, told));
-        if wait.read_exact(&mut [0]).is_ok()
-            && let Err(error) = map_ids(target, worker_uid)
-        {
-            let _ = (&tell).write_all(format!("{error:#}").as_bytes()); // nobody is left to be told
-        }
+    let refused = |error: anyhow::Error| Refusal::invalid(format!("{error:#}"));
+    let hint = "this user may not make a user namespace: start it as root, or see the kernel's settings user.max_user_namespaces, \
+                kernel.unprivileged_userns_clone and kernel.apparmor_restrict_unprivileged_userns";
+    let leave = |_: &_| unshare(CloneFlags::CLONE_NEWUSER).context(hint).map_err(refused);
+    child::start(0, None, leave, |_| {
+        map_ids(target, worker_uid).map_err(refused)?;
         sys::exit_now(0)
-    };
-    drop((wait, tell));
-    unshare(CloneFlags::CLONE_NEWUSER).context(
-        "this user may not make a user namespace: start it as root, or see the kernel's settings user.max_user_namespaces, \
-         kernel.unprivileged_userns_clone and kernel.apparmor_restrict_unprivileged_userns",
-    )?;
-    (&made).write_all(&[1])?;
-    let mut error = String::new();
-    told.read_to_string(&mut error)?;
-    if error.is_empty() { Ok(()) } else { bail!(error) }
+    })?;
+    Ok(())
 }
 
 fn map_ids(process: u32, worker_uid: u32) -> anyhow::Result<()> {
-    let (uid, gid) = (
-        rustix::process::getuid().as_raw(),
-        rustix::process::getgid().as_raw(),
-    );
+    let uid = rustix::process::getuid().as_raw();
+    let gid = rustix::process::getgid().as_raw();
     let read = |file: &str| fs::read_to_string(file).unwrap_or_default(); // a system without the file has none of them
     let name = name_of(&read("/etc/passwd"), uid);
     let (count, free) = (IDS + 1, after_all(&(read("/etc/subuid") + &read("/etc/subgid"))));
@@ -116,22 +104,13 @@ fn id_map(own: u32, first: u32, worker: u32) -> [u32; 9] {
 
 /// A user's name; its number where the file does not have it.
 fn name_of(passwd: &str, uid: u32) -> String {
-    let mut lines = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>());
-    let line = lines.find(|fields| fields.get(2).is_some_and(|field| field.parse() == Ok(uid)));
+    let line = line_with(passwd, 2, |field| field.parse() == Ok(uid));
     line.map_or_else(|| uid.to_string(), |fields| fields[0].to_owned())
 }
 
-/// Owner, first id and count of each line of subuid(5).
+/// The ranges of subuid(5) that end within 32 bits.
 fn ranges(text: &str) -> impl Iterator<Item = (&str, u32, u32)> {
-    text.lines().filter_map(|line| {
-        let mut fields = line.trim().split(':');
-        let range: (&str, u32, u32) = (
-            fields.next()?,
-            fields.next()?.parse().ok()?,
-            fields.next()?.parse().ok()?,
-        );
-        range.1.checked_add(range.2).map(|_| range)
-    })
+    subordinate_ranges(text).filter(|(_, first, count)| first.checked_add(*count).is_some())
 }
 
 /// The first of enough subordinate ids of a user, by its name or number.

@@ -78,8 +78,7 @@ fn command(spec: &TaskSpec) -> Result<(), Refusal> {
         !below(&spec.workdir, "/proc"),
         "the working folder cannot be in /proc",
     )?;
-    let host = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'.';
-    let hostname = !spec.hostname.is_empty() && spec.hostname.len() <= 63 && spec.hostname.bytes().all(host);
+    let hostname = is_name(&spec.hostname, 63) && !spec.hostname.contains('_');
     rule(hostname, "the host name is not 1 to 63 letters, digits, - or .")
 }
 
@@ -117,13 +116,9 @@ fn places(spec: &TaskSpec) -> Result<(), Refusal> {
         !spec.host_network || (spec.network.is_none() && own_settings.count() == 0),
         "a task in the network of its host has none of its own, nor settings of it",
     )?;
-    let mut paths: Vec<&str> = spec.tmpfs.iter().map(|it| it.path.as_str()).collect();
-    paths.extend(spec.volumes.iter().map(|it| it.path.as_str()));
-    paths.extend(spec.folders().map(|it| it.path.as_str()));
-    let files = spec.secrets.iter().filter(|it| !it.path.is_empty());
-    paths.extend(files.map(|it| it.path.as_str()));
+    let files = spec.secrets.iter().map(|it| it.path.as_str());
     let mut places = BTreeSet::new();
-    for path in paths {
+    for path in spec.mount_points().chain(files.filter(|it| !it.is_empty())) {
         rule(
             is_plain(path) && path != "/",
             "a tmpfs, volume, secret or config needs an absolute, plain path",
@@ -175,9 +170,7 @@ fn limits(spec: &TaskSpec) -> Result<(), Refusal> {
 fn secrets(secrets: &[SecretFile]) -> Result<(), Refusal> {
     rule(secrets.len() <= MAX_SECRETS, "more than 128 secrets and configs")?;
     for secret in secrets {
-        let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-        let name = &secret.name;
-        let valid = (1..=255).contains(&name.len()) && name.bytes().all(plain) && name != "." && name != "..";
+        let valid = is_name(&secret.name, 255) && secret.name != "." && secret.name != "..";
         rule(valid, "a secret's name is not 1 to 255 letters, digits, . _ or -")?;
         rule(
             secret.size <= MAX_SECRET_BYTES,
@@ -199,29 +192,28 @@ fn secrets(secrets: &[SecretFile]) -> Result<(), Refusal> {
 
 /// Checks what a task can call. Names and addresses stand in a file of the task, line by line.
 fn network(network: &Network) -> Result<(), Refusal> {
-    let plain = |name: &str| {
-        let fits = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-        (1..=253).contains(&name.len()) && name.bytes().all(fits)
-    };
     let own = |address: &Ipv4Addr| !address.is_loopback() && !address.is_unspecified();
     let mut addresses = network.names.iter().map(|(_, address)| address);
     let fits = network.names.len() <= MAX_DESTINATIONS
         && network.open.len() <= MAX_DESTINATIONS
-        && network.names.iter().all(|(name, _)| plain(name))
+        && network.names.iter().all(|(name, _)| is_name(name, 253))
         && addresses.all(|it| own(it) && *it != network.address)
         && own(&network.address);
     rule(fits, "the task can call nobody, or too many names and addresses")
+}
+
+/// Whether a text is 1 to `most` letters, digits, `.`, `_` or `-`.
+pub(crate) fn is_name(text: &str, most: usize) -> bool {
+    let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
+    (1..=most).contains(&text.len()) && text.bytes().all(plain)
 }
 
 /// Absolute, without empty, `.` or `..` parts, not too long.
 pub(crate) fn is_plain(path: &str) -> bool {
     let part = |part: &str| !part.is_empty() && part != "." && part != ".." && part.len() <= 255;
     let clean = !path.contains(['\0', '\n']) && path.len() < 4_096;
-    path == "/"
-        || clean
-            && path
-                .strip_prefix('/')
-                .is_some_and(|rest| rest.split('/').all(part))
+    let rest = path.strip_prefix('/');
+    path == "/" || clean && rest.is_some_and(|rest| rest.split('/').all(part))
 }
 
 fn below(path: &str, folder: &str) -> bool {

@@ -8,15 +8,16 @@ use crate::id_range::IdRange;
 use crate::message::{DiffId, ExitRecord, TaskId};
 use crate::place;
 use crate::sandbox::cgroup::Groups;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{Mode, OFlags};
+use crate::sandbox::process::Process;
+use rustix::fs::{Mode, OFlags, openat};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// What the launcher must remember of a task.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -67,27 +68,15 @@ impl ProcessId {
     pub(crate) fn is_alive(self) -> bool {
         ProcessId::of(self.pid).is_ok_and(|now| now == self)
     }
-
-    /// A handle of it, while it runs.
-    fn open(self) -> io::Result<OwnedFd> {
-        let gone = || io::Error::from(io::ErrorKind::NotFound);
-        let number = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
-        let process = pidfd_open(number.ok_or_else(gone)?, PidfdFlags::empty())?;
-        // What is alive after the handle was made had the number all the time.
-        let alive = self.is_alive();
-        let ended = poll(
-            &mut [PollFd::new(&process, PollFlags::IN)],
-            Some(&Timespec::default()),
-        )? > 0;
-        (alive && !ended).then_some(process).ok_or_else(gone)
-    }
 }
 
 impl TaskRecord {
     /// The task's first process, while it runs.
-    pub(crate) fn process(&self) -> io::Result<OwnedFd> {
-        let process = self.process.filter(|_| self.is_of_this_boot());
-        process.ok_or(io::ErrorKind::NotFound)?.open()
+    pub(crate) fn process(&self) -> Option<Process> {
+        let known = self.process.filter(|_| self.is_of_this_boot())?;
+        let process = Process::open(known.pid).ok()?;
+        // What is alive after the handle was made had the number all the time.
+        (known.is_alive() && !process.ends_within(Duration::ZERO).ok()?).then_some(process)
     }
 
     /// The supervisor, while it runs.
@@ -104,10 +93,7 @@ impl TaskRecord {
     /// Kills the task: with the first process of its namespace go all others, and its control groups have those that never became one.
     /// Returns whether there was nothing to kill.
     pub(crate) fn kill(&self) -> io::Result<bool> {
-        let process = self.process().ok();
-        if let Some(process) = &process {
-            let _ = pidfd_send_signal(process, Signal::KILL); // gone meanwhile is as good
-        }
+        let process = self.process().inspect(|it| it.signal(Signal::KILL));
         Ok(self.groups.kill()? && process.is_none())
     }
 }
@@ -175,13 +161,8 @@ impl TaskFolders {
     /// A task's log files, older first.
     pub(crate) fn logs(&self, task: &TaskId) -> io::Result<Vec<OwnedFd>> {
         let folder = self.descriptor(task)?;
-        let open = |name| {
-            let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            match rustix::fs::openat(&folder, name, flags, Mode::empty()) {
-                Err(rustix::io::Errno::NOENT) => Ok(None),
-                result => result.map(Some),
-            }
-        };
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let open = |name| place::if_there(openat(&folder, name, flags, Mode::empty()).map_err(Into::into));
         // The current one first: should it be renamed in between, then it is the one and only.
         let current = open("current")?;
         let previous = open("previous")?;
@@ -195,7 +176,7 @@ impl TaskFolders {
         let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
         // By its descriptor: a link to another task's socket is none.
         let its = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let its = rustix::fs::openat(&folder, "control", its, Mode::empty())?;
+        let its = openat(&folder, "control", its, Mode::empty())?;
         connect(&socket, &SocketAddrUnix::new(through(its.as_fd()))?)?;
         let peer = rustix::net::sockopt::socket_peercred(&socket)?;
         if !peer.uid.is_root() {
@@ -245,8 +226,8 @@ mod tests {
             supervisor: Some(own),
             process: Some(own),
         };
-        assert!(record.process().is_ok() && record.live_supervisor() == Some(own));
+        assert!(record.process().is_some() && record.live_supervisor() == Some(own));
         record.boot_id = "another".to_owned();
-        assert!(record.process().is_err() && record.live_supervisor().is_none());
+        assert!(record.process().is_none() && record.live_supervisor().is_none());
     }
 }

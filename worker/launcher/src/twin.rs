@@ -4,22 +4,11 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// What all twins begin with. It is a prefix for local use (RFC 4193): no packet with such an address leaves the task's network.
-pub const PREFIX: [u16; 6] = [0xfd62, 0x756c, 0x6b68, 0, 0, 0];
+const PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd62, 0x756c, 0x6b68, 0, 0, 0, 0, 0);
 
 /// The twin of an address.
 pub fn of(address: Ipv4Addr) -> Ipv6Addr {
-    let [a, b, c, d] = address.octets();
-    let [p, q, r, s, t, u] = PREFIX;
-    Ipv6Addr::new(
-        p,
-        q,
-        r,
-        s,
-        t,
-        u,
-        u16::from_be_bytes([a, b]),
-        u16::from_be_bytes([c, d]),
-    )
+    Ipv6Addr::from_bits(PREFIX.to_bits() | u128::from(address.to_bits()))
 }
 
 /// The address of IPv4 that is meant by this one, if it is one, or one's twin.

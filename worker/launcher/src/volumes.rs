@@ -48,7 +48,9 @@ impl Volumes {
 
     /// Those that there are.
     pub(crate) fn existing(&self) -> io::Result<Vec<String>> {
-        place::names(&self.folder)
+        let entries = fs::read_dir(&self.folder)?;
+        let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+        names.collect()
     }
 
     /// A volume's folder.
@@ -82,7 +84,7 @@ impl Volumes {
     /// Removes what is left of a volume, whose `root` is empty.
     pub(crate) fn remove_emptied(&self, name: &str) -> io::Result<()> {
         let path = self.path(name);
-        place::there_no_more(fs::remove_file(path.join(DISK)))?;
+        place::if_there(fs::remove_file(path.join(DISK)))?;
         fs::remove_dir(path.join("root"))?;
         fs::remove_dir(path)
     }

@@ -113,7 +113,7 @@ fn end(cause: &ExitCause) -> wire::ExecEnd {
     match cause {
         ExitCause::Code(code) => end.exit_code = Some(*code),
         ExitCause::Signal(signal) => end.signal = Some(*signal),
-        ExitCause::NeverRan | ExitCause::Lost => end.error = "nobody saw how it ended".into(),
+        ExitCause::Lost => end.error = "nobody saw how it ended".into(),
     }
     end
 }

@@ -1,11 +1,11 @@
 //! A process of ours in namespaces of its own, which begins when this one has given it what it cannot take itself.
 
 use super::Step;
-use super::namespaces::kill_and_reap;
-use super::sys::{self, Fork, Process};
+use super::process::Process;
+use super::sys::{self, Fork};
 use crate::clock;
 use crate::message::{Refusal, RefusalCode};
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::process::Signal;
 use std::convert::Infallible;
 use std::io::{self, PipeReader, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -39,7 +39,8 @@ pub(crate) fn start<T>(
         hear(report, within).map(|()| prepared)
     });
     if begun.is_err() {
-        let _ = kill_and_reap(&process); // it may have ended by itself
+        process.signal(Signal::KILL);
+        let _ = process.reap(); // the refusal says more than this could
     }
     Ok((process, begun?))
 }
@@ -49,14 +50,9 @@ fn hear(mut report: PipeReader, within: Option<Duration>) -> Result<(), Refusal>
     let until = within.map(|it| clock::monotonic() + it);
     let (mut failure, mut part) = (Vec::new(), [0; 4_096]);
     loop {
-        let left = until.map(|it| clock::timespec(it.saturating_sub(clock::monotonic())));
-        match poll(&mut [PollFd::new(&report, PollFlags::IN)], left.as_ref()) {
-            Err(rustix::io::Errno::INTR) => continue,
-            Ok(0) => {
-                let late = "it did not begin in time: the task is short of processor time, or stops it";
-                return Err(Refusal::new(RefusalCode::StartFailed, late));
-            }
-            ready => drop(ready.step("hear from it")?),
+        if !clock::readable(&report, until).step("hear from it")? {
+            let late = "it did not begin in time: the task is short of processor time, or stops it";
+            return Err(Refusal::new(RefusalCode::StartFailed, late));
         }
         match report.read(&mut part).step("hear from it")? {
             0 => break,

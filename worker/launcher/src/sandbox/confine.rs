@@ -7,13 +7,14 @@ use super::landlock::{self, Reach};
 use super::mounts::Stage;
 use super::seccomp::Filters;
 use super::user::{Identity, MAX_ACCOUNTS_BYTES, User};
-use super::{SetupError, Step, capabilities, options, sys, unfit};
+use super::{Step, capabilities, options, sys, unfit};
 use crate::message::{Copy, Refusal, RefusalCode, Sandbox, TaskSpec};
 use nix::sched::{CloneFlags, unshare};
+use nix::sys::signal::SigSet;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat, openat2};
 use rustix::io::Errno;
 use rustix::path::Arg;
-use rustix::process::{Resource, Signal};
+use rustix::process::Signal;
 use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use std::convert::Infallible;
 use std::ffi::CString;
@@ -21,16 +22,10 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::mem::ManuallyDrop;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::fchown;
 
 /// Where programs are looked for when the environment has no `PATH`.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// What a program may have unless it is said: no core dumps; open files as container engines have them, since databases and web servers
-/// refuse to start with few, and their memory is the task's; of memory that cannot be swapped hardly any.
-const USUAL_LIMITS: [(Resource, u64); 3] = [
-    (Resource::Core, 0),
-    (Resource::Nofile, 1 << 20),
-    (Resource::Memlock, 64 << 10),
-];
 
 /// Goes through all steps, with what was made before this process existed: its mounts, the filters of its system calls, and the writing ends of
 /// its output and error streams. Returns only the reason why the program does not run, which is told over `report`.
@@ -42,7 +37,7 @@ pub(crate) fn run_task(
     report: BorrowedFd<'_>,
 ) -> Result<Infallible, Refusal> {
     // 1. Root of the task's user namespace and nobody outside; invisible to its other processes.
-    become_namespace_root().step("become root of the namespace")?;
+    become_namespace_root()?;
     unshare(CloneFlags::CLONE_NEWCGROUP).step("make a cgroup namespace")?;
     let _ = unshare(CloneFlags::from_bits_retain(libc::CLONE_NEWTIME)); // reported as absent by the probe
     nix::unistd::sethostname(&spec.hostname).step("set the host name")?;
@@ -61,10 +56,10 @@ pub(crate) fn run_task(
             let file = format!("sys/{}", name.replace('.', "/"));
             set(proc, &file, value).map_err(|error| {
                 let message = format!("the kernel does not take this value for {name} here: {error}");
-                Refusal::new(RefusalCode::Invalid, message)
+                Refusal::invalid(message)
             })?;
         }
-        Ok(set(proc, "sys/user/max_user_namespaces", "0").step("forbid user namespaces")?)
+        set(proc, "sys/user/max_user_namespaces", "0").step("forbid user namespaces")
     })?;
 
     // 3. Its user, and what belongs to it.
@@ -108,11 +103,9 @@ impl Program<'_> {
     pub(crate) fn run(self, who: &Identity) -> Result<Infallible, Refusal> {
         let spec = self.spec;
         let is_beside = self.reach != Reach::Own;
-        let uid = Some(rustix::fs::Uid::from_raw(who.uid));
-        let gid = Some(rustix::fs::Gid::from_raw(who.gid));
         // The input is the image's /dev/null, or as much the program's as the others.
         for stream in &self.streams[usize::from(!is_beside)..] {
-            rustix::fs::fchown(stream, uid, gid).step("give its streams to the user")?;
+            fchown(stream, Some(who.uid), Some(who.gid)).step("give its streams to the user")?;
         }
         enter(&spec.workdir)?;
         let candidates = candidates(spec)?;
@@ -121,15 +114,13 @@ impl Program<'_> {
         rustix::process::umask(Mode::from_raw_mode(0o022));
         rustix::process::setsid().step("start a session")?;
         let _ = sys::new_session_keyring(); // without keyrings in the kernel there is none to leave
-        options::set_limits(&spec.options, &USUAL_LIMITS).step("set resource limits")?;
+        options::set_limits(&spec.options).step("set resource limits")?;
         if self.terminal {
             rustix::process::ioctl_tiocsctty(self.streams[0]).step("take its terminal")?;
         }
         connect(self.streams)?;
         sys::default_signals();
-        nix::sys::signal::SigSet::empty()
-            .thread_set_mask()
-            .step("unblock signals")?;
+        SigSet::empty().thread_set_mask().step("unblock signals")?;
 
         // 5. No privilege over anything but itself, for ever. The parent's death is asked for after the last change of ids,
         // which would clear it.
@@ -179,23 +170,18 @@ fn writable(spec: &TaskSpec) -> Vec<&str> {
 
 /// Why the kernel did not execute any of the candidates.
 fn not_executed(error: nix::errno::Errno, spec: &TaskSpec, candidates: &[CString]) -> Refusal {
-    let error = SetupError {
-        code: RefusalCode::NotExecutable,
-        step: "execute the program",
-        source: error.into(),
-    };
-    let mut refusal = Refusal::from(error);
+    let (error, program) = (io::Error::from(error), &spec.argv[0]);
     let reason = candidates.iter().find_map(|path| unfit::reason(path));
     let reason = reason.map_or_else(String::new, |reason| format!("; {reason}"));
-    refusal.message = format!("{} ({:?}){reason}", refusal.message, spec.argv[0]);
-    refusal
+    let message = format!("could not execute the program: {error} ({program:?}){reason}");
+    Refusal::new(RefusalCode::NotExecutable, message)
 }
 
 /// In a new user namespace a process has every capability there, but its ids still are those of the
 /// host, which have no meaning inside.
-pub(crate) fn become_namespace_root() -> io::Result<()> {
-    act_as_namespace_root()?;
-    Ok(set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT)?)
+pub(crate) fn become_namespace_root() -> Result<(), Refusal> {
+    act_as_namespace_root().step("become root of the namespace")?;
+    set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT).step("become root of the namespace")
 }
 
 /// The same, but it can become who it was again (its saved user id).
@@ -209,7 +195,7 @@ pub(crate) fn act_as_namespace_root() -> io::Result<()> {
 }
 
 /// Makes these the standard streams.
-pub(crate) fn connect([input, output, error]: [BorrowedFd<'_>; 3]) -> Result<(), SetupError> {
+pub(crate) fn connect([input, output, error]: [BorrowedFd<'_>; 3]) -> Result<(), Refusal> {
     nix::unistd::dup2_stdin(input).step("connect standard input")?;
     nix::unistd::dup2_stdout(output).step("connect standard output")?;
     nix::unistd::dup2_stderr(error).step("connect standard error")
@@ -279,8 +265,7 @@ fn enter(workdir: &str) -> Result<(), Refusal> {
     if real.to_bytes().starts_with(b"/") && !real.to_bytes().starts_with(b"/proc") {
         return Ok(());
     }
-    let message = "the working folder is not in the image";
-    Err(Refusal::new(RefusalCode::Invalid, message))
+    Err(Refusal::invalid("the working folder is not in the image"))
 }
 
 /// The paths to try, in order.
@@ -296,7 +281,7 @@ fn candidates(spec: &TaskSpec) -> Result<Vec<CString>, Refusal> {
 }
 
 fn c_strings(strings: impl IntoIterator<Item = String>) -> Result<Vec<CString>, Refusal> {
-    let nul = |_| Refusal::new(RefusalCode::Invalid, "a zero byte in an argument or variable");
+    let nul = |_| Refusal::invalid("a zero byte in an argument or variable");
     let texts = strings.into_iter();
     texts.map(|text| CString::new(text).map_err(nul)).collect()
 }

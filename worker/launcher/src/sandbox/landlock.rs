@@ -4,7 +4,7 @@
 //! abstract sockets stay inside. A kernel without (all of) it gives what it has: the mounts hold alone.
 
 use landlock::{
-    ABI, Access, AccessFs, BitFlags, CompatLevel, Compatible, PathBeneath, PathFd, Ruleset, RulesetAttr,
+    ABI, Access, AccessFs, CompatLevel, Compatible, PathBeneath, PathFd, Ruleset, RulesetAttr,
     RulesetCreatedAttr, RulesetError, Scope,
 };
 use std::io;
@@ -17,21 +17,10 @@ const KNOWN: ABI = ABI::V6;
 pub(crate) enum Reach {
     /// Only what it started.
     Own,
-    /// All that is in its task: to have the task's own program read its configuration again is what people do beside it. The namespaces hold alone,
-    /// except where the task has the network of its host, whose abstract sockets are anybody's.
-    Task { shares_network: bool },
-}
-
-impl Reach {
-    fn scopes(self) -> BitFlags<Scope> {
-        match self {
-            Reach::Own => Scope::AbstractUnixSocket | Scope::Signal,
-            Reach::Task { shares_network: true } => Scope::AbstractUnixSocket.into(),
-            Reach::Task {
-                shares_network: false,
-            } => BitFlags::EMPTY,
-        }
-    }
+    /// All that is in its task: to have the task's own program read its configuration again is what people do beside it. The namespaces hold alone.
+    Task,
+    /// The same where the task has the network of its host, whose abstract sockets are anybody's.
+    TaskInHostNetwork,
 }
 
 /// Restricts this thread, as seen from the task's root. `writable` are folders.
@@ -43,12 +32,14 @@ fn enforce(writable: &[&str], reach: Reach) -> Result<(), RulesetError> {
     let everything = AccessFs::from_all(KNOWN);
     let look = AccessFs::Execute | AccessFs::ReadFile | AccessFs::ReadDir;
     let devices = AccessFs::WriteFile | AccessFs::IoctlDev;
-    let mut rules = Ruleset::default()
+    let rules = Ruleset::default()
         .set_compatibility(CompatLevel::BestEffort)
         .handle_access(everything)?;
-    if !reach.scopes().is_empty() {
-        rules = rules.scope(reach.scopes())?;
-    }
+    let rules = match reach {
+        Reach::Own => rules.scope(Scope::AbstractUnixSocket | Scope::Signal)?,
+        Reach::TaskInHostNetwork => rules.scope(Scope::AbstractUnixSocket)?,
+        Reach::Task => rules,
+    };
     let mut rules = rules.create()?;
     let places = [("/", look), ("/dev", look | devices)];
     let writable = writable.iter().map(|path| (*path, everything));

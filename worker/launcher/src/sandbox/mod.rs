@@ -13,6 +13,7 @@ pub(crate) mod mounts;
 pub(crate) mod namespaces;
 pub(crate) mod network;
 pub(crate) mod options;
+pub(crate) mod process;
 pub(crate) mod seccomp;
 pub(crate) mod sys;
 mod unfit;
@@ -21,38 +22,19 @@ pub(crate) mod user;
 use crate::message::{Refusal, RefusalCode};
 use std::io;
 
-/// A step that failed, in words that name no host path.
-#[derive(Debug, thiserror::Error)]
-#[error("could not {step}")]
-pub struct SetupError {
-    code: RefusalCode,
-    step: &'static str,
-    source: io::Error,
-}
-
-impl From<SetupError> for Refusal {
-    fn from(error: SetupError) -> Refusal {
-        Refusal::new(error.code, format!("{error}: {}", error.source))
-    }
-}
-
-/// Names the step that a result belongs to.
-pub(crate) trait Step<T> {
+/// Turns the error of a system call into a refusal that says "could not STEP". The words of a step name no host path.
+pub(crate) trait Step<T>: Sized {
     /// The same result, its error wrapped with what was being done.
-    fn step(self, step: &'static str) -> Result<T, SetupError>;
-    /// The same, with another code than `StartFailed`.
-    fn step_as(self, code: RefusalCode, step: &'static str) -> Result<T, SetupError>;
+    fn step_as(self, code: RefusalCode, step: &str) -> Result<T, Refusal>;
+
+    /// The same, for a step of a start.
+    fn step(self, step: &str) -> Result<T, Refusal> {
+        self.step_as(RefusalCode::StartFailed, step)
+    }
 }
 
 impl<T, E: Into<io::Error>> Step<T> for Result<T, E> {
-    fn step(self, step: &'static str) -> Result<T, SetupError> {
-        self.step_as(RefusalCode::StartFailed, step)
-    }
-    fn step_as(self, code: RefusalCode, step: &'static str) -> Result<T, SetupError> {
-        self.map_err(|error| SetupError {
-            code,
-            step,
-            source: error.into(),
-        })
+    fn step_as(self, code: RefusalCode, step: &str) -> Result<T, Refusal> {
+        self.map_err(|error| Refusal::new(code, format!("could not {step}: {}", error.into())))
     }
 }

@@ -3,13 +3,13 @@
 //! Both maps are written from outside, by the parent: a process that writes its own may map
 //! one id only.
 
-use super::sys::{self, Fork, Process};
+use super::process::Process;
+use super::{Step, child, sys};
 use crate::id_range::{IDS, IMAGE_RANGE, IdRange};
-use crate::message::TaskSpec;
-use rustix::process::{Signal, pidfd_send_signal};
+use crate::message::{Refusal, TaskSpec};
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
 /// The namespaces of a task, made in one step. The cgroup and time namespaces follow from within,
 /// because the first must see the task's own control groups as its root.
@@ -31,29 +31,28 @@ pub(crate) fn of(spec: &TaskSpec) -> libc::c_int {
 /// Who owns nothing, as every distribution numbers it.
 pub(crate) const NOBODY: u32 = 65_534;
 
-/// Maps all ids of a task from `inside` to `outside`, for users and groups.
-pub(crate) fn write_maps(process: &Process, inside: u32, outside: u32) -> io::Result<()> {
-    let line = format!("{inside} {outside} {IDS}");
-    write_both(process, [&line, &line])
+/// Gives a waiting child the ids of a range: its user and group 0 are the first of them.
+pub(crate) fn map_ids(process: &Process, range: IdRange) -> Result<(), Refusal> {
+    let line = format!("0 {} {IDS}", range.base());
+    write_maps(process, [&line, &line]).step("map its ids")
 }
 
-fn write_both(process: &Process, [users, groups]: [&str; 2]) -> io::Result<()> {
+fn write_maps(process: &Process, [users, groups]: [&str; 2]) -> io::Result<()> {
     fs::write(format!("/proc/{}/uid_map", process.pid), users)?;
     fs::write(format!("/proc/{}/gid_map", process.pid), groups)
 }
 
 /// A user namespace whose only use is to say how a layer's ids appear in a task: an id of the image range
 /// as the same id of the task's range. The process that made it is gone when this returns. `None` where the task has the image range itself.
-pub(crate) fn layer_mapping(range: IdRange) -> io::Result<Option<OwnedFd>> {
-    match range == IMAGE_RANGE {
-        true => Ok(None),
-        false => mapping(|process| write_maps(process, IMAGE_RANGE.base(), range.base())).map(Some),
-    }
+pub(crate) fn layer_mapping(range: IdRange) -> Result<Option<OwnedFd>, Refusal> {
+    let line = format!("{} {} {IDS}", IMAGE_RANGE.base(), range.base());
+    let mapping = || mapping([&line, &line], "map the ids of layers");
+    (range != IMAGE_RANGE).then(mapping).transpose()
 }
 
 /// The same for files of the host that belong to this user and group, which stay theirs: whose task's range begins at `base` has them there with
 /// the ids that they have on the host. What the task's root makes belongs to nobody outside. Ids of root are none inside.
-pub(crate) fn host_mapping(owner: [u32; 2], base: u32) -> io::Result<OwnedFd> {
+pub(crate) fn host_mapping(owner: [u32; 2], base: u32) -> Result<OwnedFd, Refusal> {
     // The group of what root owns is one of the system's, like that of its passwords.
     let is_system = owner[0] == 0;
     let lines = owner.map(|id| {
@@ -61,42 +60,21 @@ pub(crate) fn host_mapping(owner: [u32; 2], base: u32) -> io::Result<OwnedFd> {
         let own = is_somebody.then(|| format!("{id} {} 1\n", base + id));
         format!("{}{NOBODY} {base} 1", own.unwrap_or_default())
     });
-    mapping(|process| write_both(process, [&lines[0], &lines[1]]))
+    mapping([&lines[0], &lines[1]], "map the ids of a folder of the host")
 }
 
-/// A user namespace without a process, with what `write` maps there.
-fn mapping(write: impl FnOnce(&Process) -> io::Result<()>) -> io::Result<OwnedFd> {
-    let (wait, hold) = io::pipe()?;
-    match sys::fork(libc::CLONE_NEWUSER)? {
-        Fork::Child => {
-            drop(hold);
-            let _ = io::Read::read(&mut &wait, &mut [0]); // ends when the parent has what it needs
-            sys::exit_now(0)
-        }
-        Fork::Parent(process) => {
-            let namespace =
-                write(&process).and_then(|()| fs::File::open(format!("/proc/{}/ns/user", process.pid)));
-            drop(hold);
-            let reaped = reap(&process);
-            Ok(namespace.and_then(|file| reaped.map(|()| file))?.into())
-        }
-    }
+/// A user namespace without a process, with these maps of users and groups.
+fn mapping(maps: [&str; 2], step: &str) -> Result<OwnedFd, Refusal> {
+    let prepare = |process: &Process| {
+        write_maps(process, maps).step(step)?;
+        open(process, "user").step(step)
+    };
+    let (process, namespace) = child::start(libc::CLONE_NEWUSER, None, prepare, |_| sys::exit_now(0))?;
+    process.reap().step(step)?;
+    Ok(namespace)
 }
 
 /// Opens a namespace of a process.
 pub(crate) fn open(process: &Process, kind: &str) -> io::Result<OwnedFd> {
     Ok(fs::File::open(format!("/proc/{}/ns/{kind}", process.pid))?.into())
-}
-
-/// Waits for a child's end.
-pub(crate) fn reap(process: &Process) -> io::Result<()> {
-    let id = rustix::process::WaitId::PidFd(process.handle.as_fd());
-    rustix::process::waitid(id, rustix::process::WaitIdOptions::EXITED)?;
-    Ok(())
-}
-
-/// Kills a child and waits for its end.
-pub(crate) fn kill_and_reap(process: &Process) -> io::Result<()> {
-    pidfd_send_signal(&process.handle, Signal::KILL)?;
-    reap(process)
 }

@@ -4,9 +4,9 @@
 //! that somebody answers to one listener, which the worker is given; every other call is refused as if nobody listened. There is no packet
 //! filter, no device and no route out. All of it stands before the task's program runs.
 
+use super::Step;
 use super::sys::{self, SharedBits};
-use super::{SetupError, Step};
-use crate::message::{Destination, Network, RefusedCall};
+use crate::message::{Destination, Network, Refusal, RefusedCall};
 use crate::twin;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{Ipv4OrigDstAddr, Ipv6OrigDstAddr};
@@ -39,7 +39,7 @@ pub(crate) struct Calls {
 
 impl Calls {
     /// Sets up the network that this process is in. The Workload API is in the task's tree already, and only kept here.
-    pub(crate) fn prepare(wanted: &Network, workload_api: Option<OwnedFd>) -> Result<Calls, SetupError> {
+    pub(crate) fn prepare(wanted: &Network, workload_api: Option<OwnedFd>) -> Result<Calls, Refusal> {
         let families = make_all_local(wanted.address).step("set up its addresses")?;
         let mut sockets = open_sockets(&families).step("open its network")?;
         let (open, link) = watch(wanted.address, &sockets[..2]).step("watch its calls")?;
@@ -185,12 +185,8 @@ fn ask(kind: u16, flags: u16, body: &[u8], attributes: &[(u16, &[u8])]) -> io::R
     message.extend(flags.to_ne_bytes());
     message.extend([0; 8]);
     message.extend(content);
-    let route = socket_with(
-        AddressFamily::NETLINK,
-        SocketType::RAW,
-        SocketFlags::CLOEXEC,
-        None,
-    )?;
+    let flags = SocketFlags::CLOEXEC;
+    let route = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
     send(&route, &message, SendFlags::empty())?;
     let mut answer = [0_u8; 1_024];
     let (_, read) = recv(&route, &mut answer, RecvFlags::empty())?;

@@ -1,7 +1,8 @@
 //! What a task may be given besides the usual, by the names that people know. Whatever is not here no task gets.
 
 use super::capabilities::BASELINE;
-use crate::message::{Options, Refusal, RefusalCode};
+use crate::message::{Options, Refusal};
+use crate::spec::is_name;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::CapabilitySet;
 use std::io;
@@ -28,6 +29,14 @@ const RESOURCES: [(&str, Resource); 15] = [
     ("stack", Resource::Stack),
 ];
 
+/// What a program may have unless it is said: no core dumps; open files as container engines have them, since databases and web servers
+/// refuse to start with few, and their memory is the task's; of memory that cannot be swapped hardly any.
+const USUAL_LIMITS: [(Resource, u64); 3] = [
+    (Resource::Core, 0),
+    (Resource::Nofile, 1 << 20),
+    (Resource::Memlock, 64 << 10),
+];
+
 /// Settings of namespaces that each task has for itself: beginnings, or whole names.
 const SYSCTLS: [&str; 10] = [
     "net.",
@@ -46,7 +55,7 @@ const MAX_VALUE_BYTES: usize = 256;
 
 /// Checks what is asked for. The first mistake is told.
 pub(crate) fn validate(options: &Options) -> Result<(), Refusal> {
-    let refuse = |message: String| Err(Refusal::new(RefusalCode::Invalid, message));
+    let refuse = |message: String| Err(Refusal::invalid(message));
     let is_known = |name: &str| CapabilitySet::from_name(name).is_some_and(|it| CAPABILITIES.contains(it));
     if let Some(name) = options.capabilities_added.iter().find(|it| !is_known(it)) {
         let known: Vec<&str> = CAPABILITIES.iter_names().map(|(name, _)| name).collect();
@@ -65,14 +74,8 @@ pub(crate) fn validate(options: &Options) -> Result<(), Refusal> {
         return refuse(format!("more than {MAX_SYSCTLS} settings of the kernel"));
     }
     for (name, value) in &options.sysctls {
-        let part = |part: &str| {
-            let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-');
-            !part.is_empty() && part.bytes().all(plain)
-        };
-        let own = SYSCTLS
-            .iter()
-            .any(|it| name == it || it.ends_with('.') && name.starts_with(it));
-        if !own || !name.split('.').all(part) {
+        let is_own = |it: &&str| name == it || it.ends_with('.') && name.starts_with(it);
+        if !SYSCTLS.iter().any(is_own) || !name.split('.').all(|part| is_name(part, usize::MAX)) {
             return refuse(format!(
                 "'{name}' is not a setting of the kernel that a task has for itself: those begin with net., fs.mqueue., kernel.msg, kernel.sem or kernel.shm"
             ));
@@ -99,10 +102,10 @@ pub(super) fn capabilities(options: &Options) -> CapabilitySet {
 
 /// Sets the usual limits, or those that were asked for. Only ever up to what this process may have: more needs a privilege that
 /// not every root has.
-pub(super) fn set_limits(options: &Options, usual: &[(Resource, u64)]) -> io::Result<()> {
+pub(super) fn set_limits(options: &Options) -> io::Result<()> {
     for (name, resource) in RESOURCES {
         let asked = options.ulimits.iter().rfind(|it| it.name == name);
-        let usual = usual.iter().find(|(usual, _)| *usual == resource);
+        let usual = USUAL_LIMITS.iter().find(|(usual, _)| *usual == resource);
         match (asked, usual) {
             (Some(limit), _) => set_limit(resource, limit.soft, limit.hard)?,
             (None, Some((_, most))) => set_limit(resource, *most, *most)?,

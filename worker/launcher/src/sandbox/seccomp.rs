@@ -9,7 +9,8 @@
 //!
 //! Compiling takes milliseconds, so it happens once, in the launcher; supervisors inherit the result.
 
-use super::{SetupError, Step, sys};
+use super::{Step, sys};
+use crate::message::Refusal;
 use libseccomp::{ScmpAction, ScmpArch, ScmpFilterContext, ScmpSyscall};
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::fs::File;
@@ -127,16 +128,10 @@ const fn rule(call: libc::c_long, argument: u32, check: Check) -> ArgumentRule {
 }
 
 /// Both filters, compiled: each instruction is a `struct sock_filter`.
-#[derive(Clone, PartialEq)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct Filters {
     arguments: Vec<u64>,
     list: Vec<u64>,
-}
-
-impl std::fmt::Debug for Filters {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Filters").finish_non_exhaustive()
-    }
 }
 
 impl Filters {
@@ -170,10 +165,7 @@ impl Filters {
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<Filters> {
-        let (words, []) = bytes.as_chunks() else {
-            return None;
-        };
-        let words: Vec<u64> = words.iter().copied().map(u64::from_ne_bytes).collect();
+        let words = words(bytes)?;
         let (count, instructions) = words.split_first()?;
         let (arguments, list) = instructions.split_at_checked(usize::try_from(*count).ok()?)?;
         Some(Filters {
@@ -183,11 +175,8 @@ impl Filters {
     }
 
     /// Reads what the launcher wrote down. All have the same open file, so it is read by position.
-    pub(crate) fn read(file: OwnedFd) -> Result<Filters, SetupError> {
-        let file = File::from(file);
-        let length = file.metadata().step("read a filter")?.len();
-        let mut bytes = vec![0; usize::try_from(length).unwrap_or(0)];
-        file.read_exact_at(&mut bytes, 0).step("read a filter")?;
+    pub(crate) fn read(file: OwnedFd) -> Result<Filters, Refusal> {
+        let bytes = content(&file.into()).step("read a filter")?;
         let filters = Filters::from_bytes(&bytes).ok_or(io::ErrorKind::InvalidData);
         filters.step("read a filter")
     }
@@ -215,15 +204,19 @@ fn compile_list(names: &str) -> io::Result<Vec<u64>> {
         filter.export_bpf(&file)
     };
     compile().map_err(io::Error::other)?;
-    let mut bytes = vec![0; usize::try_from(file.metadata()?.len()).expect("a filter is short")];
-    file.read_exact_at(&mut bytes, 0)?;
-    Ok(bytes
-        .as_chunks()
-        .0
-        .iter()
-        .copied()
-        .map(u64::from_ne_bytes)
-        .collect())
+    Ok(words(&content(&file)?).ok_or(io::ErrorKind::InvalidData)?)
+}
+
+fn content(file: &File) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; usize::try_from(file.metadata()?.len()).unwrap_or(0)];
+    file.read_exact_at(&mut bytes, 0).map(|()| bytes)
+}
+
+/// Bytes as instructions, if none is left over.
+fn words(bytes: &[u8]) -> Option<Vec<u64>> {
+    let (words, rest) = bytes.as_chunks();
+    let words = words.iter().copied().map(u64::from_ne_bytes);
+    rest.is_empty().then(|| words.collect())
 }
 
 fn native(name: &str) -> Option<ScmpSyscall> {

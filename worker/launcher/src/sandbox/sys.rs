@@ -6,6 +6,7 @@
     reason = "system calls without a safe wrapper; each block states its conditions"
 )]
 
+use super::process::Process;
 use nix::errno::Errno;
 use rustix::process::Signal;
 use std::ffi::c_void;
@@ -14,16 +15,6 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::ptr;
 use std::sync::atomic::{AtomicU8, Ordering};
 use zeroize::Zeroize;
-
-/// A process that was started, and the handle by which it is signalled and awaited: a number
-/// may be reused, a handle cannot.
-#[derive(Debug)]
-pub(crate) struct Process {
-    /// Its number, for files named by it.
-    pub pid: u32,
-    /// Its handle.
-    pub handle: OwnedFd,
-}
 
 /// The two sides of [`fork`].
 #[derive(Debug)]

@@ -5,7 +5,8 @@
 //! anything could cut them to 32 or 16 bits (CVE-2024-40635).
 
 use crate::id_range::MAX_ID;
-use crate::message::{Refusal, RefusalCode};
+use crate::message::Refusal;
+use crate::spec::is_name;
 
 /// Further groups of one user; images have a handful.
 const MAX_GROUPS: usize = 64;
@@ -42,24 +43,17 @@ impl User {
     /// Reads `""`, `user` or `user:group`.
     pub(crate) fn parse(text: &str) -> Result<User, Refusal> {
         let (user, group) = match text.split_once(':') {
-            None => (text, None),
-            Some((user, group)) => (user, Some(group)),
+            None if text.is_empty() => (Account::Id(0), None),
+            None => (Account::parse(text)?, None),
+            Some((user, group)) => (Account::parse(user)?, Some(Account::parse(group)?)),
         };
-        let user = if text.is_empty() {
-            Account::Id(0)
-        } else {
-            Account::parse(user)?
-        };
-        Ok(User {
-            user,
-            group: group.map(Account::parse).transpose()?,
-        })
+        Ok(User { user, group })
     }
 
     /// Who that is, given the texts of the image's `passwd` and `group`. As with Docker, a number need not be there, and the user's
     /// other groups count where none is written.
     pub(crate) fn resolve(&self, passwd: &str, group: &str) -> Result<Identity, Refusal> {
-        let unknown = |kind: &str, name: &str| invalid(format!("the image has no {kind} {name:?}"));
+        let unknown = |kind: &str, name: &str| Refusal::invalid(format!("the image has no {kind} {name:?}"));
         let (uid, line) = match &self.user {
             Account::Id(uid) => (*uid, line_with(passwd, 2, |field| id(field) == Some(*uid))),
             Account::Name(name) => {
@@ -95,17 +89,13 @@ impl User {
 impl Account {
     fn parse(text: &str) -> Result<Account, Refusal> {
         let numeric = text.starts_with(|c: char| c.is_ascii_digit() || c == '-' || c == '+');
-        let name = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
-        match id(text) {
-            Some(id) => Ok(Account::Id(id)),
-            None if numeric => Err(invalid(format!(
-                "user or group {text:?} is not an id from 0 to {MAX_ID}"
-            ))),
-            None if !text.is_empty() && text.len() <= 32 && text.bytes().all(name) => {
-                Ok(Account::Name(text.to_owned()))
-            }
-            None => Err(invalid(format!("{text:?} is not the name of a user or group"))),
-        }
+        let problem = match id(text) {
+            Some(id) => return Ok(Account::Id(id)),
+            None if numeric => format!("user or group {text:?} is not an id from 0 to {MAX_ID}"),
+            None if is_name(text, 32) => return Ok(Account::Name(text.to_owned())),
+            None => format!("{text:?} is not the name of a user or group"),
+        };
+        Err(Refusal::invalid(problem))
     }
 }
 
@@ -116,7 +106,7 @@ fn id(text: &str) -> Option<u32> {
 }
 
 /// The fields of the first line of which one is this.
-fn line_with(accounts: &str, at: usize, is: impl Fn(&str) -> bool) -> Option<Vec<&str>> {
+pub(crate) fn line_with(accounts: &str, at: usize, is: impl Fn(&str) -> bool) -> Option<Vec<&str>> {
     let mut lines = accounts.lines().map(|line| line.split(':').collect::<Vec<_>>());
     lines.find(|fields| fields.get(at).is_some_and(|field| is(field)))
 }
@@ -131,10 +121,6 @@ fn groups_of(groups: &str, user: &str) -> Vec<u32> {
     of.filter_map(|line| id(line.split(':').nth(2)?))
         .take(MAX_GROUPS)
         .collect()
-}
-
-fn invalid(message: String) -> Refusal {
-    Refusal::new(RefusalCode::Invalid, message)
 }
 
 #[cfg(test)]

@@ -6,34 +6,38 @@
 use crate::clock;
 use crate::connection::Connection;
 use crate::id_range::{IMAGE_RANGE, IdRange, IdRanges};
-use crate::jobs::{Asker, Jobs, Subject, Work};
+use crate::jobs::{Jobs, Subject, Work};
 use crate::layers::Layers;
 use crate::message::{
-    DiffId, Envelope, Event, ExecSpec, ExitCause, ExitRecord, FromLauncher, LIST_PAGE, NodeFacts, Refusal,
-    RefusalCode, Reply, Request, TaskId, TaskSpec, TaskState, TaskStatus, UnpackLayer, VolumeId,
+    DiffId, Event, ExecSpec, ExitCause, ExitRecord, FromLauncher, LIST_PAGE, NodeFacts, Refusal, RefusalCode,
+    Reply, Request, TaskId, TaskSpec, TaskState, TaskStatus, UnpackLayer, VolumeId,
 };
-use crate::program::Program;
-use crate::role;
+use crate::program::{Asker, Child, Program};
+use crate::role::Roles;
+use crate::sandbox::Step;
 use crate::sandbox::cgroup::Groups;
-use crate::sandbox::sys::Process;
 use crate::spec;
 use crate::supervisor::protocol::{Assignment, FromSupervisor};
 use crate::tasks::{ProcessId, TaskFolders, TaskRecord};
 use crate::unpack::{Job, Outcome};
 use crate::volumes::{self, Volumes};
+use anyhow::Context;
+use nix::sys::signalfd::SignalFd;
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use rustix::event::{PollFd, PollFlags};
 use rustix::fs::FileType;
+use rustix::process::Signal;
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 use std::time::Duration;
 
 /// Tasks on one node: what the id ranges and the worker's lists hold.
 const MAX_TASKS: usize = 2_000;
-/// Messages waiting for a worker that does not read; after that it is beyond help and restarted.
-const MAX_OUTGOING: usize = 4_096;
+/// How long a worker may take to end when asked.
+const WORKER_GRACE: Duration = Duration::from_secs(10);
 /// Requests of one program that are handled before others have their turn, and questions to one supervisor without an answer.
 const TURN: usize = 64;
 /// How often to look whether a killed group is empty: the kernel does not tell on version 1.
@@ -86,36 +90,12 @@ impl Task {
     }
 }
 
-/// What supervisors and unpackers are made of.
-#[derive(Debug)]
-pub(crate) struct Programs {
-    /// This program, sealed in memory.
-    pub program: OwnedFd,
-    /// A task's filters.
-    pub task_filters: OwnedFd,
-    /// A supervisor's.
-    pub supervisor_filters: OwnedFd,
-    /// An unpacker's.
-    pub unpacker_filters: OwnedFd,
-    /// Those of what watches a program beside a task.
-    pub exec_filters: OwnedFd,
-    /// The launcher's state folder.
-    pub state: OwnedFd,
-}
-
-/// The connection to the present worker or proxy.
-#[derive(Debug)]
-struct Link {
-    /// Of all that there were.
-    number: u64,
-    connection: Connection,
-    outgoing: VecDeque<(FromLauncher, Vec<OwnedFd>)>,
-}
-
 /// The launcher's state; [`crate::reconcile`] fills in the tasks that there are.
 #[derive(Debug)]
 pub(crate) struct Server {
-    pub(crate) programs: Programs,
+    pub(crate) roles: Roles,
+    /// The launcher's state folder.
+    pub(crate) state: OwnedFd,
     pub(crate) folders: TaskFolders,
     pub(crate) layers: Layers,
     pub(crate) volumes: Volumes,
@@ -127,110 +107,94 @@ pub(crate) struct Server {
     pub(crate) tasks: BTreeMap<TaskId, Task>,
     pub(crate) jobs: Jobs,
     pub(crate) waiting: Vec<WaitingStart>,
-    pub(crate) links: Links,
-}
-
-/// The connections to worker and proxy.
-#[derive(Debug, Default)]
-pub(crate) struct Links {
-    present: BTreeMap<Program, Link>,
-    made: u64,
-    /// Who wants a socket to the other one.
-    meeting: BTreeMap<Program, Asker>,
+    /// Worker and proxy, in this order.
+    pub(crate) children: [Child; 2],
 }
 
 impl Server {
-    /// A new program is at the other end of this connection; answers to the old one are dropped.
-    pub(crate) fn connect(&mut self, program: Program, connection: Connection) {
-        self.links.made += 1;
-        let link = Link {
-            number: self.links.made,
-            connection,
-            outgoing: VecDeque::new(),
-        };
-        self.links.present.insert(program, link);
-    }
-
-    /// The program is gone.
-    pub(crate) fn lose(&mut self, program: Program) {
-        self.links.present.remove(&program);
-        self.links.meeting.remove(&program);
-    }
-
-    /// Whether the program is connected.
-    pub(crate) fn hears(&self, program: Program) -> bool {
-        self.links.present.contains_key(&program)
-    }
-
-    /// Whether the program has to run: the proxy once the worker asks for it.
-    pub(crate) fn wants(&self, program: Program) -> bool {
-        program == Program::Worker || self.links.meeting.contains_key(&Program::Worker)
-    }
-
-    /// What to wait for, and whether to wait until the worker reads.
-    pub(crate) fn descriptors(&self) -> Vec<(BorrowedFd<'_>, bool)> {
-        let links = self.links.present.values();
-        let links = links.map(|link| (link.connection.as_fd(), !link.outgoing.is_empty()));
-        let controls = self.tasks.values().filter_map(|task| task.control.as_ref());
-        let others = controls.map(AsFd::as_fd).chain(self.jobs.descriptors());
-        links.chain(others.map(|it| (it, false))).collect()
-    }
-
-    /// How long to wait at most.
-    pub(crate) fn timeout(&self) -> Option<Duration> {
-        let cleaning = self.tasks.values().any(|task| !task.leaving.is_empty());
-        let due = self
-            .jobs
-            .deadline()
-            .map(|at| at.saturating_sub(clock::monotonic()));
-        cleaning.then_some(CLEANUP_EVERY).into_iter().chain(due).min()
-    }
-
-    /// Does whatever can be done without waiting.
-    pub(crate) fn turn(&mut self) {
-        Program::ALL.into_iter().for_each(|program| self.hear(program));
-        self.hear_supervisors();
-        self.do_jobs();
-        self.start_waiting();
-        self.clean_up();
-        self.flush();
-    }
-
-    fn hear(&mut self, program: Program) {
-        for _ in 0..TURN {
-            let Some(link) = self.links.present.get(&program) else {
-                return;
-            };
-            match link.connection.receive::<Envelope>() {
-                Ok(Some((envelope, descriptors))) => {
-                    let asker = Asker {
-                        link: link.number,
-                        request: envelope.id,
-                    };
-                    let result = match may_ask(program, &envelope.request) {
-                        true => self.handle((program, asker), envelope.request, descriptors),
-                        false => Err(Refusal::invalid("this is for the worker to ask")),
-                    };
-                    if let Some(result) = result.transpose() {
-                        self.answer(asker, result, Vec::new());
-                    }
+    /// Serves until a signal asks it to end, and the worker has ended or had its time for that.
+    pub(crate) fn run(&mut self, signals: &SignalFd) -> anyhow::Result<()> {
+        let mut stopping: Option<Duration> = None;
+        loop {
+            if stopping.is_none() {
+                for program in [Program::Worker, Program::Proxy] {
+                    let is_wanted = self.wants(program);
+                    self.children[program as usize].look_after(is_wanted, &self.roles)?;
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                Ok(None) => self.lose(program),
-                Err(error) => {
-                    tracing::warn!(%program, %error, "it sent something unreadable");
-                    self.lose(program);
+            }
+            self.turn();
+            self.wait(signals, stopping).context("could not wait")?;
+            while let Some(signal) = signals.read_signal()? {
+                if signal.ssi_signo != libc::SIGCHLD.cast_unsigned() && stopping.is_none() {
+                    tracing::info!("ending; tasks run on");
+                    self.child(Program::Worker).signal(Signal::TERM);
+                    stopping = Some(clock::monotonic() + WORKER_GRACE);
                 }
+            }
+            while let Ok(WaitStatus::Exited(pid, _) | WaitStatus::Signaled(pid, _, _)) =
+                waitpid(None, Some(WaitPidFlag::WNOHANG))
+            {
+                let pid = pid.as_raw().cast_unsigned();
+                self.children.iter_mut().for_each(|child| child.ended(pid));
+            }
+            let has_ended = self.child(Program::Worker).due_at().is_some();
+            if stopping.is_some_and(|deadline| has_ended || clock::monotonic() >= deadline) {
+                self.children.iter_mut().for_each(|it| it.signal(Signal::KILL));
+                return Ok(());
             }
         }
     }
 
-    fn handle(
-        &mut self,
-        (program, asker): (Program, Asker),
-        request: Request,
-        descriptors: Vec<OwnedFd>,
-    ) -> Later {
+    fn child(&mut self, program: Program) -> &mut Child {
+        &mut self.children[program as usize]
+    }
+
+    /// Whether the program has to run: the proxy once the worker asks for it.
+    fn wants(&self, program: Program) -> bool {
+        program == Program::Worker || self.children[Program::Worker as usize].meeting.is_some()
+    }
+
+    /// Waits for a signal, a message or the next deadline.
+    fn wait(&self, signals: &SignalFd, stopping: Option<Duration>) -> io::Result<bool> {
+        let cleaning = self.tasks.values().any(|task| !task.leaving.is_empty());
+        let cleanup = cleaning.then(|| clock::monotonic() + CLEANUP_EVERY);
+        let wanted = self.children.iter().filter(|it| self.wants(it.program));
+        let start_or_stop = stopping.or(wanted.filter_map(Child::due_at).min());
+        let deadlines = [cleanup, self.jobs.deadline(), start_or_stop];
+        let controls = self.tasks.values().filter_map(|task| task.control.as_ref());
+        let others = controls.map(AsFd::as_fd).chain(self.jobs.descriptors());
+        let mut sources = vec![PollFd::new(signals, PollFlags::IN)];
+        sources.extend(self.children.iter().filter_map(Child::source));
+        sources.extend(others.map(|it| PollFd::from_borrowed_fd(it, PollFlags::IN)));
+        clock::wait(&mut sources, deadlines.into_iter().flatten().min())
+    }
+
+    /// Does whatever can be done without waiting.
+    fn turn(&mut self) {
+        self.hear(Program::Worker);
+        self.hear(Program::Proxy);
+        self.hear_supervisors();
+        self.do_jobs();
+        self.start_waiting();
+        self.clean_up();
+        self.children.iter_mut().for_each(Child::flush);
+    }
+
+    fn hear(&mut self, program: Program) {
+        for _ in 0..TURN {
+            let Some((asker, request, descriptors)) = self.child(program).receive() else {
+                return;
+            };
+            if let Some(result) = self.handle(asker, request, descriptors).transpose() {
+                self.answer(asker, result, Vec::new());
+            }
+        }
+    }
+
+    fn handle(&mut self, asker: Asker, request: Request, descriptors: Vec<OwnedFd>) -> Later {
+        if !may_ask(asker.program, &request) {
+            return Err(Refusal::invalid("this is for the worker to ask"));
+        }
         match request {
             Request::Probe => Ok(Some(Reply::Node(self.facts.clone()))),
             Request::UnpackLayer(layer) => self.unpack_layer(asker, layer, descriptors.into_iter().next()),
@@ -251,12 +215,12 @@ impl Server {
             | Request::Reach { ref task, .. }
             | Request::RefusedCalls { ref task } => self.ask(asker, task, &request),
             Request::Meet => {
-                self.links.meeting.insert(program, asker);
+                self.child(asker.program).meeting = Some(asker);
                 self.introduce();
                 Ok(None)
             }
             Request::EndProxy => {
-                self.lose(Program::Proxy);
+                self.child(Program::Proxy).disconnect();
                 Ok(Some(Reply::Done))
             }
             Request::Logs { task } => {
@@ -276,14 +240,12 @@ impl Server {
 
     /// Gives worker and proxy a socket to each other, once both want it.
     fn introduce(&mut self) {
-        if self.links.meeting.len() < Program::ALL.len() {
+        let [Some(worker), Some(proxy)] = self.children.each_ref().map(|it| it.meeting) else {
             return;
-        }
+        };
         let (near, far) = UnixStream::pair().ok().unzip();
-        for (asker, end) in std::mem::take(&mut self.links.meeting)
-            .into_values()
-            .zip([near, far])
-        {
+        for (asker, end) in [(worker, near), (proxy, far)] {
+            self.child(asker.program).meeting = None;
             let refusal = || Refusal::busy("no socket could be made, try again");
             let result = end.as_ref().map(|_| Reply::Sockets).ok_or_else(refusal);
             self.answer(asker, result, end.into_iter().map(Into::into).collect());
@@ -291,50 +253,10 @@ impl Server {
     }
 
     fn answer(&mut self, asker: Asker, result: Result<Reply, Refusal>, descriptors: Vec<OwnedFd>) {
-        let mut links = self.links.present.values_mut();
-        if let Some(link) = links.find(|it| it.number == asker.link) {
-            let reply = FromLauncher::Reply {
-                id: asker.request,
-                result,
-            };
-            link.outgoing.push_back((reply, descriptors));
+        let (child, id) = (self.child(asker.program), asker.request);
+        if child.runs == asker.run {
+            child.tell(FromLauncher::Reply { id, result }, descriptors);
         }
-    }
-
-    /// Tells the worker what happened by itself.
-    fn tell(&mut self, event: Event) {
-        if let Some(link) = self.links.present.get_mut(&Program::Worker) {
-            link.outgoing.push_back((FromLauncher::Event(event), Vec::new()));
-        }
-    }
-
-    fn flush(&mut self) {
-        self.links.present.retain(|program, link| {
-            let sent = link.flush();
-            if let Err(error) = &sent {
-                tracing::warn!(%program, %error, "it cannot be told; it will be started again");
-            }
-            sent.is_ok()
-        });
-    }
-}
-
-impl Link {
-    /// Sends what the program takes now.
-    fn flush(&mut self) -> io::Result<()> {
-        while let Some((message, descriptors)) = self.outgoing.front() {
-            let borrowed: Vec<_> = descriptors.iter().map(AsFd::as_fd).collect();
-            match self.connection.send(message, &borrowed) {
-                Ok(()) => drop(self.outgoing.pop_front()),
-                Err(error)
-                    if error.kind() == io::ErrorKind::WouldBlock && self.outgoing.len() < MAX_OUTGOING =>
-                {
-                    return Ok(());
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
     }
 }
 
@@ -375,17 +297,6 @@ fn page<T>(rest: impl Iterator<Item = T>) -> (Vec<T>, bool) {
     let more = page.len() > LIST_PAGE;
     page.truncate(LIST_PAGE);
     (page, more)
-}
-
-/// The name under which this data folder's groups are kept.
-pub(crate) fn group_name(data: &Path) -> String {
-    use sha2::{Digest, Sha256};
-    use std::os::unix::ffi::OsStrExt;
-    let hash = Sha256::digest(data.as_os_str().as_bytes());
-    format!(
-        "bulkhead-{:02x}{:02x}{:02x}{:02x}",
-        hash[0], hash[1], hash[2], hash[3]
-    )
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ impl Server {
                 return Err(Refusal::new(RefusalCode::UnknownLayer, message));
             }
             if self.layers.verified(diff_id).is_none() {
-                self.verify_layer(diff_id, None)?;
+                self.ask_job(Subject::Layer(diff_id.clone()), Job::Verify, None, None)?;
             }
         }
         self.waiting.push(WaitingStart { asker, spec, secrets });
@@ -78,11 +78,10 @@ impl Server {
         };
         let mut task = Task::new(record, TaskState::Starting, None);
         task.askers.push_back(start.asker);
-        let begun = self.begin(&mut task, start, layers);
+        let begun = self.begin(&mut task, start, layers).step("prepare the task");
         self.tasks.insert(id.clone(), task);
-        if let Err(error) = begun {
-            let message = format!("could not prepare the task: {error}");
-            self.give_up(&id, Refusal::new(RefusalCode::StartFailed, message));
+        if let Err(refusal) = begun {
+            self.give_up(&id, refusal);
         }
     }
 
@@ -95,26 +94,18 @@ impl Server {
         for (name, volume) in record.volumes.iter().zip(&start.spec.volumes) {
             disks.extend(self.make_volume(name, volume.bytes)?);
         }
-        let programs = &self.programs;
-        let arguments = [record.task.to_string().into()];
-        let (control, process) =
-            role::start(programs.program.as_fd(), "bulkhead-supervisor", &arguments, &[])?;
-        record.supervisor = ProcessId::of(process.pid).ok();
         let assignment = Assignment {
             spec: start.spec,
             record: record.clone(),
             layers,
             offers: self.facts.offers.clone(),
         };
-        let beside = [
-            &programs.state,
-            &folder,
-            &programs.task_filters,
-            &programs.supervisor_filters,
-        ];
-        let beside = beside.into_iter().chain(&start.secrets).chain(&disks);
-        let beside: Vec<BorrowedFd<'_>> = beside.map(AsFd::as_fd).collect();
-        control.send(&assignment, &beside)?;
+        let (roles, label) = (&self.roles, Some(record.task.as_str()));
+        let filters = [&roles.task_filters, &roles.supervisor_filters];
+        let beside = [&self.state, &folder].into_iter().chain(filters);
+        let beside = beside.chain(&start.secrets).chain(&disks);
+        let (control, process) = roles.order("bulkhead-supervisor", label, &assignment, beside)?;
+        record.supervisor = ProcessId::of(process.pid).ok();
         task.control = Some(control);
         Ok(())
     }

@@ -80,11 +80,9 @@ impl Server {
         for asker in askers {
             self.answer(asker, Err(not_running(id)), Vec::new());
         }
-        self.tell(Event::Exited {
-            task: id.clone(),
-            epoch,
-            exit,
-        });
+        let task = id.clone();
+        let event = FromLauncher::Event(Event::Exited { task, epoch, exit });
+        self.child(Program::Worker).tell(event, Vec::new());
     }
 
     /// Volumes that were made for one task go with it.
@@ -120,11 +118,7 @@ impl Server {
                 Ok(_) => continue,
                 Err(error) => Err(error),
             };
-            let failed = |error| {
-                let message = format!("could not remove the task: {error}");
-                Refusal::new(RefusalCode::Internal, message)
-            };
-            let removed = removed.map_err(failed);
+            let removed = removed.step_as(RefusalCode::Internal, "remove the task");
             let Some(mut task) = self.tasks.remove(&id) else {
                 continue;
             };
@@ -149,7 +143,7 @@ impl Server {
         spec::validate(&spec.program)?;
         let id = spec.program.task.clone();
         let (record, _) = self.running(&id)?;
-        let task = record.process().map_err(|_| not_running(&id))?;
+        let task = record.process().ok_or_else(|| not_running(&id))?.handle;
         let order = Order::Beside {
             spec: Box::new(spec),
             groups: record.groups.clone(),
@@ -166,15 +160,12 @@ impl Server {
         mut descriptors: Vec<OwnedFd>,
     ) -> Later {
         let name = volume.as_str();
-        let opened = self.make_volume(name, bytes).and_then(|disk| {
-            let folder = File::open(self.volumes.path(name))?;
-            Ok([Some(folder.into()), disk])
-        });
-        let failed = |error| {
-            let message = format!("could not open the volume: {error}");
-            Refusal::new(RefusalCode::Internal, message)
-        };
-        let mut place: Vec<OwnedFd> = opened.map_err(failed)?.into_iter().flatten().collect();
+        let step = "open the volume";
+        let disk = self
+            .make_volume(name, bytes)
+            .step_as(RefusalCode::Internal, step)?;
+        let folder = File::open(self.volumes.path(name)).step_as(RefusalCode::Internal, step)?;
+        let mut place: Vec<OwnedFd> = [folder.into()].into_iter().chain(disk).collect();
         if bytes > 0 {
             place.extend(descriptors.pop()); // its key
         }
@@ -186,16 +177,10 @@ impl Server {
         let Ok([worker]) = <[OwnedFd; 1]>::try_from(worker) else {
             return Err(Refusal::invalid("one socket comes with such a request"));
         };
-        let programs = &self.programs;
-        let beside = [&worker, &programs.task_filters, &programs.exec_filters];
-        let beside: Vec<BorrowedFd<'_>> = beside.into_iter().chain(&place).map(AsFd::as_fd).collect();
-        let started = role::start(programs.program.as_fd(), "bulkhead-exec", &[name.into()], &[]);
-        let ordered = started.and_then(|(channel, _)| channel.send(order, &beside));
-        let failed = |error| {
-            let message = format!("could not start a process: {error}");
-            Refusal::new(RefusalCode::StartFailed, message)
-        };
-        ordered.map(|()| Some(Reply::Done)).map_err(failed)
+        let beside = [&worker, &self.roles.task_filters, &self.roles.exec_filters];
+        let beside = beside.into_iter().chain(&place);
+        let ordered = self.roles.order("bulkhead-exec", Some(name), order, beside);
+        ordered.map(|_| Some(Reply::Done)).step("start a process")
     }
 
     /// Hands a question on to a task's supervisor, which answers in the order of the questions.
@@ -227,15 +212,15 @@ impl Server {
         if !self.tasks.contains_key(id) {
             return Err(unknown_task(id));
         }
-        let failed = |error| Refusal::new(RefusalCode::Internal, format!("could not open the log: {error}"));
-        self.folders.logs(id).map_err(failed)
+        let files = self.folders.logs(id);
+        files.step_as(RefusalCode::Internal, "open the log")
     }
 
     pub(super) fn inspect(&self, id: &TaskId) -> Later {
         let (record, _) = self.running(id)?;
-        let profile = record.process.ok_or(io::ErrorKind::NotFound.into());
-        let profile = profile.and_then(|it| crate::profile::read(it.pid, &record.groups, &record.layers));
-        let profile = profile.map_err(|_| not_running(id))?;
+        let pid = record.process.ok_or_else(|| not_running(id))?.pid;
+        let profile =
+            crate::profile::read(pid, &record.groups, &record.layers).map_err(|_| not_running(id))?;
         Ok(Some(Reply::Profile(Box::new(profile))))
     }
 }

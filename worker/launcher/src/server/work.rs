@@ -8,7 +8,7 @@ impl Server {
             return Ok(Some(Reply::Layer(record.clone())));
         }
         if self.layers.contains(&layer.diff_id) {
-            return self.verify_layer(&layer.diff_id, Some(asker)).map(|()| None);
+            return self.ask_job(Subject::Layer(layer.diff_id), Job::Verify, None, Some(asker));
         }
         let blob = blob.ok_or_else(|| Refusal::invalid("no blob came with the request"))?;
         let facts = rustix::fs::fstat(&blob).map_err(|_| Refusal::invalid("the blob cannot be examined"))?;
@@ -16,29 +16,24 @@ impl Server {
         if !is_file || u64::try_from(facts.st_size) != Ok(layer.size) {
             return Err(Refusal::invalid("the blob is not a file of the size named"));
         }
-        let work = Work {
-            subject: Subject::Layer(layer.diff_id.clone()),
-            job: Job::Unpack {
-                diff_id: layer.diff_id,
-                compression: layer.compression,
-            },
-            blob: Some(blob),
-            askers: vec![asker],
-        };
-        self.jobs.ask(work).map(|()| None)
+        let subject = Subject::Layer(layer.diff_id.clone());
+        self.ask_job(subject, Job::Unpack(layer), Some(blob), Some(asker))
     }
 
-    pub(super) fn verify_layer(&mut self, diff_id: &DiffId, asker: Option<Asker>) -> Result<(), Refusal> {
-        self.ask_job(Subject::Layer(diff_id.clone()), Job::Verify, asker)
-    }
-
-    fn ask_job(&mut self, subject: Subject, job: Job, asker: Option<Asker>) -> Result<(), Refusal> {
+    pub(super) fn ask_job(
+        &mut self,
+        subject: Subject,
+        job: Job,
+        blob: Option<OwnedFd>,
+        asker: Option<Asker>,
+    ) -> Later {
         self.jobs.ask(Work {
             subject,
             job,
-            blob: None,
+            blob,
             askers: asker.into_iter().collect(),
-        })
+        })?;
+        Ok(None)
     }
 
     pub(super) fn remove_layer(&mut self, asker: Asker, diff_id: DiffId) -> Later {
@@ -51,8 +46,7 @@ impl Server {
             return Ok(Some(Reply::Done));
         }
         self.layers.forget(&diff_id);
-        self.ask_job(Subject::Layer(diff_id), Job::Remove, Some(asker))
-            .map(|()| None)
+        self.ask_job(Subject::Layer(diff_id), Job::Remove, None, Some(asker))
     }
 
     pub(super) fn remove_volume(&mut self, asker: Asker, id: &VolumeId) -> Later {
@@ -68,8 +62,7 @@ impl Server {
         if !self.volumes.path(name).exists() {
             return Ok(Some(Reply::Done));
         }
-        self.ask_job(Subject::Volume(name.to_owned()), Job::Remove, asker)
-            .map(|()| None)
+        self.ask_job(Subject::Volume(name.to_owned()), Job::Remove, None, asker)
     }
 
     /// A volume for somebody who uses it; see [`crate::volumes::Volumes::make`].
@@ -101,43 +94,30 @@ impl Server {
                 }
             };
             let blob = work.blob.take();
-            match folder.and_then(|folder| self.start_job(&folder, &work.job, blob.as_ref())) {
+            let started = folder.and_then(|folder| {
+                let folder = OwnedFd::from(File::open(folder)?);
+                let beside = [&folder, &self.roles.unpacker_filters].into_iter().chain(&blob);
+                self.roles.order("bulkhead-unpacker", None, &work.job, beside)
+            });
+            match started.step_as(RefusalCode::Internal, "begin to work on it") {
                 Ok(process) => self.jobs.begun(work, process),
                 // Nobody would ask again for a task's own volume to go.
                 Err(error) if matches!(work.subject, Subject::Volume(_)) => {
                     tracing::warn!(%error, "could not begin to remove a volume; trying again");
                     postponed.push(work);
                 }
-                Err(error) => {
-                    let message = format!("could not begin to work on it: {error}");
-                    self.conclude(work, Err(Refusal::new(RefusalCode::Internal, message)));
-                }
+                Err(refusal) => self.conclude(work, Err(refusal)),
             }
         }
         self.jobs.postpone(postponed);
-    }
-
-    fn start_job(
-        &self,
-        folder: &Path,
-        job: &Job,
-        blob: Option<&OwnedFd>,
-    ) -> io::Result<(Connection, Process)> {
-        let folder = File::open(folder)?;
-        let (channel, process) = role::start(self.programs.program.as_fd(), "bulkhead-unpacker", &[], &[])?;
-        let mut beside = vec![folder.as_fd(), self.programs.unpacker_filters.as_fd()];
-        beside.extend(blob.map(AsFd::as_fd));
-        channel.send(job, &beside)?;
-        Ok((channel, process))
     }
 
     fn conclude(&mut self, work: Work, outcome: Outcome) {
         let result = match &work.subject {
             Subject::Layer(diff_id) => self.layers.conclude(diff_id, &work.job, outcome),
             Subject::Volume(name) => outcome.and_then(|_| {
-                let removed = self.volumes.remove_emptied(name);
-                let refusal = |error| Refusal::busy(format!("could not remove the volume: {error}"));
-                removed.map(|()| Reply::Done).map_err(refusal)
+                let removed = self.volumes.remove_emptied(name).map(|()| Reply::Done);
+                removed.step_as(RefusalCode::Busy, "remove the volume")
             }),
         };
         if let Err(refusal) = &result {

@@ -5,21 +5,21 @@
 //! in memory: nothing that runs in a task can write to it (CVE-2019-5736).
 
 pub(crate) mod protocol;
-pub(crate) mod watch;
+mod watch;
 
 use crate::connection::{Connection, listen};
-use crate::disk::{self, Disk};
+use crate::disk::Disk;
 use crate::log_file::LogWriter;
 use crate::message::{Refusal, TaskSpec};
 use crate::role::next;
 use crate::sandbox::cgroup::{Groups, counter};
 use crate::sandbox::confine::run_task;
-use crate::sandbox::mounts::{HostPlaces, Owner, Stage, Tree};
-use crate::sandbox::namespaces::{self, layer_mapping, write_maps};
+use crate::sandbox::mounts::{Owner, Stage};
+use crate::sandbox::namespaces;
 use crate::sandbox::network::{self, Calls};
+use crate::sandbox::process::Process;
 use crate::sandbox::seccomp::Filters;
-use crate::sandbox::sys::Process;
-use crate::sandbox::{SetupError, Step, capabilities, child};
+use crate::sandbox::{Step, capabilities, child};
 use crate::tasks::socket_path;
 use protocol::{Assignment, FromSupervisor};
 use rustix::event::{EventfdFlags, eventfd};
@@ -28,7 +28,7 @@ use rustix::net::SocketType;
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use rustix::thread::{CapabilitySet, LinkNameSpaceType, move_into_link_name_space};
 use std::fs::{self, File};
-use std::io::{self, PipeReader, Read, Write};
+use std::io::{self, PipeReader, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
@@ -45,9 +45,9 @@ pub(crate) const SYSTEM_CALLS: &str = "accept4 brk clock_gettime close exit exit
     poll ppoll pread64 read recvmsg renameat renameat2 restart_syscall rt_sigaction rt_sigprocmask rt_sigreturn
     sendmsg sigaltstack socket statx tgkill unlinkat waitid write writev";
 
-/// A running task.
+/// The supervisor of a task that runs.
 #[derive(Debug)]
-struct Running {
+struct Supervisor {
     spec: TaskSpec,
     process: Process,
     /// What its output and error streams are read from, until their ends.
@@ -58,13 +58,19 @@ struct Running {
     memory: Memory,
     pids_events: Option<File>,
     calls: Option<Calls>,
+    /// To the launcher, and for a moment to the one before it.
+    connections: Vec<Connection>,
+    /// When the grace period of a task that was asked to stop is over.
+    kill_at: Option<Duration>,
 }
 
 /// How the supervisor hears of kills for want of memory.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Memory {
     events: Option<File>,
     alarm: Option<OwnedFd>,
+    /// The alarm rang, and the kernel had not counted a kill yet.
+    recheck: bool,
 }
 
 /// Runs a supervisor: one assignment from `channel`, to the end of its task.
@@ -73,23 +79,25 @@ pub(crate) fn run(channel: Connection) -> io::Result<()> {
         return Ok(());
     };
     match start(assignment, descriptors) {
-        Ok(running) => {
+        Ok(mut supervisor) => {
             // The launcher may be gone by now; the next one learns of the task by its socket.
-            let _ = channel.send(&FromSupervisor::Begun(Ok(running.process.pid)), &[]);
-            watch::watch(running, channel)
+            let _ = channel.send(&FromSupervisor::Begun(Ok(supervisor.process.pid)), &[]);
+            supervisor.connections.push(channel);
+            while !supervisor.turn()? {}
+            supervisor.finish()
         }
         Err(refusal) => channel.send(&FromSupervisor::Begun(Err(refusal)), &[]),
     }
 }
 
 /// The order matters: see each step. Everything that needs the host's tree is opened before it is left.
-fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Running, Refusal> {
+fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor, Refusal> {
     let Assignment { spec, record, .. } = &assignment;
     let mut descriptors = descriptors.into_iter();
     let (state, folder) = (next(&mut descriptors)?, next(&mut descriptors)?);
     let task_filters = Filters::read(next(&mut descriptors)?)?;
     let own_filters = Filters::read(next(&mut descriptors)?)?;
-    let mut values = match spec.has_values() {
+    let values = match spec.has_values() {
         true => Some(values(next(&mut descriptors)?).step("receive secrets")?),
         false => None,
     };
@@ -105,58 +113,21 @@ fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Running, R
     let memory = Memory::watch(&record.groups).step("watch its memory")?;
     let pids_events = record.groups.pids_events();
     let pids_events = pids_events.and_then(|path| File::open(path).ok());
-    let entrances = open_entrances(&record.groups)?;
+    let enter_groups = record.groups.entrance()?;
 
-    let mapping = layer_mapping(record.range).step("map the ids of layers")?;
-    let base = record.range.base();
-    let disks = disks(&assignment, descriptors, values.as_mut()).step("receive the keys of volumes")?;
-    let tree = Tree {
-        spec,
-        base,
-        layers: &assignment.layers,
-        mapping: mapping.as_ref().map(AsFd::as_fd),
-        volumes: &record.volumes,
-        disks: &disks,
-        host: HostPlaces::open(&assignment.offers, spec, base)?,
-        groups: record.groups.shown(),
-    };
-    // By the current folder, not by descriptor: only that one moves along into a new mount namespace.
-    rustix::process::fchdir(&state).step("enter the launcher's folder")?;
-    let stage = Stage::build(tree, values.as_mut().map(|stream| stream as &mut dyn Read))?;
-    drop((state, mapping, values, disks));
+    let mapping = namespaces::layer_mapping(record.range)?;
+    let disks = disks(&assignment, descriptors, values.as_ref()).step("receive the keys of volumes")?;
+    let mut stage = Stage::build(&assignment, state, mapping, &disks, values)?;
+    drop(disks);
 
-    let (process, streams, calls) = begin(spec, stage, &task_filters, &entrances, base)?;
-    capabilities::keep(CapabilitySet::empty()).step("give up its own privileges")?;
-    own_filters.load().step("filter its own system calls")?;
-    Ok(Running {
-        process,
-        streams: streams.map(Some),
-        log,
-        folder,
-        listener,
-        memory,
-        pids_events,
-        calls,
-        spec: assignment.spec,
-    })
-}
-
-/// Starts the task's process on its stage, with its ids, limits and network. Gives what its output and error streams are read from.
-fn begin(
-    spec: &TaskSpec,
-    mut stage: Stage,
-    filters: &Filters,
-    entrances: &[File],
-    base: u32,
-) -> Result<(Process, [PipeReader; 2], Option<Calls>), Refusal> {
-    let owner = Owner::become_id(base); // so that the task can open its streams again by /dev/stdout
+    let owner = Owner::become_id(record.range.base()); // so that the task can open its streams again by /dev/stdout
     let (output, output_end) = io::pipe().step("make its streams")?;
     let (error, error_end) = io::pipe().step("make its streams")?;
     drop(owner);
-    let workload_api = stage.take_workload_api();
+    let workload_api = stage.workload_api.take();
     let prepare = |process: &Process| {
-        write_maps(process, 0, base).step("map its ids")?;
-        limit(process, entrances)?;
+        namespaces::map_ids(process, record.range)?;
+        enter_groups(process)?;
         // From here on this process's own network is the task's: what the proxy connects never touches the host's. Before the task's program
         // runs, so that not even its first call goes past what is set up here.
         let own = namespaces::open(process, "net").step("open its network")?;
@@ -165,18 +136,32 @@ fn begin(
             network::bring_up_loopback().step("bring up the loopback network")?;
         }
         let calls = spec.network.as_ref();
-        Ok(calls
-            .map(|wanted| Calls::prepare(wanted, workload_api))
-            .transpose()?)
+        calls.map(|it| Calls::prepare(it, workload_api)).transpose()
     };
     // Making files as somebody else has closed this process and its copies to everyone without a capability over
     // the host; the copy's namespaces must be opened before it closes itself again.
     set_dumpable_behavior(DumpableBehavior::Dumpable).step("open itself to its own kind")?;
     let (process, calls) = child::start(namespaces::of(spec), None, prepare, |report| {
         let output = [output_end.as_fd(), error_end.as_fd()];
-        run_task(spec, &stage, filters, output, report)
+        run_task(spec, &stage, &task_filters, output, report)
     })?;
-    Ok((process, [output, error], calls))
+    drop((stage, output_end, error_end, enter_groups));
+
+    capabilities::keep(CapabilitySet::empty()).step("give up its own privileges")?;
+    own_filters.load().step("filter its own system calls")?;
+    Ok(Supervisor {
+        process,
+        streams: [Some(output), Some(error)],
+        log,
+        folder,
+        listener,
+        memory,
+        pids_events,
+        calls,
+        spec: assignment.spec,
+        connections: Vec::new(),
+        kill_at: None,
+    })
 }
 
 /// The stream of secrets, which is waited for.
@@ -191,48 +176,26 @@ fn values(stream: OwnedFd) -> io::Result<UnixStream> {
 fn disks(
     assignment: &Assignment,
     mounts: impl Iterator<Item = OwnedFd>,
-    mut keys: Option<&mut UnixStream>,
+    keys: Option<&UnixStream>,
 ) -> io::Result<Vec<Disk>> {
     let volumes = assignment.spec.volumes.iter().zip(&assignment.record.volumes);
     let sized = volumes.filter(|(volume, _)| volume.bytes > 0);
     let disk = |((_, name), mount): ((_, &String), OwnedFd)| {
-        let keys = keys.as_mut().ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(Disk {
-            folder: format!("volumes/{name}/root"),
-            mount,
-            key: disk::read_key(keys)?,
-        })
+        let keys = keys.ok_or(io::ErrorKind::InvalidInput)?;
+        Disk::new(format!("volumes/{name}/root"), mount, keys)
     };
     sized.zip(mounts).map(disk).collect()
 }
 
 /// Has the kernel choose this process, and what it starts, before anything of the host when memory is short.
-pub(crate) fn soften() -> Result<(), SetupError> {
+pub(crate) fn soften() -> Result<(), Refusal> {
     fs::write("/proc/self/oom_score_adj", OOM_SCORE).step("offer itself when memory is short")
-}
-
-/// Opens what a process's number is written to, to put it into a task's control groups.
-pub(crate) fn open_entrances(groups: &Groups) -> Result<Vec<File>, SetupError> {
-    let entrances = groups.folders().map(|folder| folder.join("cgroup.procs"));
-    let opened = entrances.map(|path| File::options().write(true).open(path));
-    opened.collect::<io::Result<_>>().step("open its control groups")
-}
-
-/// Puts a waiting child into the task's control groups.
-pub(crate) fn limit(process: &Process, entrances: &[File]) -> Result<(), SetupError> {
-    let pid = process.pid.to_string();
-    let mut entrances = entrances.iter();
-    let moved = entrances.try_for_each(|mut entrance| entrance.write_all(pid.as_bytes()));
-    moved.step("move it into its control groups")
 }
 
 impl Memory {
     /// Version 2 kills a group whole by itself; version 1 must be told to tell.
     fn watch(groups: &Groups) -> io::Result<Memory> {
-        let mut memory = Memory {
-            events: None,
-            alarm: None,
-        };
+        let mut memory = Memory::default();
         if let Some(path) = groups.memory_events() {
             let events = memory.events.insert(File::open(&path)?);
             let control = File::options()

@@ -1,7 +1,7 @@
 //! The supervisor's loop: streams into the log, requests answered, the end recorded.
 
 use super::protocol::FromSupervisor;
-use super::{Running, count};
+use super::{Supervisor, count};
 use crate::clock;
 use crate::connection::Connection;
 use crate::log_file::Stream;
@@ -10,13 +10,13 @@ use crate::message::{
     TaskSignal,
 };
 use crate::sandbox::network::Calls;
-use crate::sandbox::sys;
-use rustix::event::{PollFd, PollFlags, poll};
+use crate::sandbox::{Step, sys};
+use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{Mode, OFlags, openat, renameat};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, accept_with, socket_with};
-use rustix::process::{Signal, WaitId, WaitIdOptions, WaitIdStatus, pidfd_send_signal, waitid};
+use rustix::process::Signal;
 use std::io::{self, Read};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 /// Launchers connected at once: one, and the next one while the kernel notices that the first is gone.
@@ -29,130 +29,78 @@ const DRAIN_AT_MOST: Duration = Duration::from_secs(1);
 /// What is left in the pipes after the end is waited for this long each time.
 const DRAIN_STEP: Duration = Duration::from_millis(100);
 
-/// What the loop knows besides the task.
-struct Watch {
-    task: Running,
-    connections: Vec<Connection>,
-    kill_at: Option<Duration>,
-    recheck_memory: bool,
-}
-
-/// What can happen.
-#[derive(Clone, Copy)]
-enum Event {
-    /// The task ended.
-    End,
-    /// One of its streams has something.
-    Output(usize),
-    /// The kernel may have killed a process of it for want of memory.
-    Memory,
-    /// A launcher says something.
-    Message(usize),
-    /// Another launcher connects.
-    Launcher,
-}
-
-/// Watches a task to its end.
-pub(super) fn watch(task: Running, launcher: Connection) -> io::Result<()> {
-    let mut watch = Watch {
-        task,
-        connections: vec![launcher],
-        kill_at: None,
-        recheck_memory: false,
-    };
-    while !watch.turn()? {}
-    watch.finish()
-}
-
-impl Watch {
+impl Supervisor {
     /// Waits for something and handles it. True when the task has ended.
-    fn turn(&mut self) -> io::Result<bool> {
-        let happened = self.wait()?;
-        if self.recheck_memory {
+    pub(super) fn turn(&mut self) -> io::Result<bool> {
+        let ready = self.wait()?;
+        let is_ready = |source: &dyn AsRawFd| ready.contains(&source.as_raw_fd());
+        if self.memory.recheck {
             self.check_memory();
         }
-        if self.kill_at.is_some_and(|at| clock::monotonic() >= at) {
-            self.kill_at = None;
-            self.signal(Signal::KILL);
+        if self.kill_at.take_if(|at| clock::monotonic() >= *at).is_some() {
+            self.process.signal(Signal::KILL);
         }
         // The last connection first: one that is over moves those behind it.
-        for event in happened.iter().rev() {
-            match *event {
-                Event::Output(stream) => self.log_some(stream),
-                Event::Memory => self.check_memory(),
-                Event::Message(index) if !self.serve(index) => drop(self.connections.remove(index)),
-                Event::Launcher => self.admit(),
-                Event::Message(_) | Event::End => {}
+        for index in (0..self.connections.len()).rev() {
+            if is_ready(&self.connections[index]) && !self.serve(index) {
+                self.connections.remove(index);
             }
         }
-        Ok(matches!(happened.first(), Some(Event::End)))
+        if self.memory.alarm.as_ref().is_some_and(|it| is_ready(it)) {
+            self.check_memory();
+        }
+        for stream in [0, 1] {
+            if self.streams[stream].as_ref().is_some_and(|it| is_ready(it)) {
+                self.log_some(stream);
+            }
+        }
+        if is_ready(&self.listener) {
+            self.admit();
+        }
+        Ok(is_ready(&self.process.handle))
     }
 
-    fn wait(&self) -> io::Result<Vec<Event>> {
-        let task = &self.task;
-        let mut sources = vec![
-            (Event::End, task.process.handle.as_fd()),
-            (Event::Launcher, task.listener.as_fd()),
-        ];
-        // What is ready is handled from the end: output before errors.
-        for (number, stream) in task.streams.iter().enumerate().rev() {
-            sources.extend(stream.iter().map(|it| (Event::Output(number), it.as_fd())));
-        }
-        if let Some(alarm) = &task.memory.alarm {
-            sources.push((Event::Memory, alarm.as_fd()));
-        }
-        for (number, connection) in self.connections.iter().enumerate() {
-            sources.push((Event::Message(number), connection.as_fd()));
-        }
-        let (events, sources): (Vec<Event>, Vec<BorrowedFd<'_>>) = sources.into_iter().unzip();
+    /// Waits for the task's end or output, the memory alarm, a launcher or a deadline. Returns the descriptors that are ready.
+    fn wait(&self) -> io::Result<Vec<RawFd>> {
+        let mut sources = vec![self.process.handle.as_fd(), self.listener.as_fd()];
+        sources.extend(self.streams.iter().flatten().map(AsFd::as_fd));
+        sources.extend(self.memory.alarm.iter().map(AsFd::as_fd));
+        sources.extend(self.connections.iter().map(AsFd::as_fd));
         let mut waiting: Vec<_> = sources.iter().map(|it| PollFd::new(it, PollFlags::IN)).collect();
-        match poll(&mut waiting, self.timeout().map(clock::timespec).as_ref()) {
-            Err(rustix::io::Errno::INTR) => return Ok(Vec::new()),
-            result => result?,
-        };
-        let ready = events.into_iter().zip(waiting);
-        let ready = ready.filter(|(_, source)| !source.revents().is_empty());
-        Ok(ready.map(|(event, _)| event).collect())
-    }
-
-    fn timeout(&self) -> Option<Duration> {
-        let kill = self.kill_at.map(|at| at.saturating_sub(clock::monotonic()));
-        let memory = self.recheck_memory.then_some(MEMORY_RECHECK);
-        [kill, memory].into_iter().flatten().min()
+        let recheck_at = self.memory.recheck.then(|| clock::monotonic() + MEMORY_RECHECK);
+        clock::wait(&mut waiting, self.kill_at.into_iter().chain(recheck_at).min())?;
+        let ready = waiting.iter().filter(|it| !it.revents().is_empty());
+        Ok(ready.map(|it| it.as_fd().as_raw_fd()).collect())
     }
 
     /// Moves what a stream has into the log.
     fn log_some(&mut self, stream: usize) {
         let mut buffer = [0; 32 * 1024];
-        let Some(source) = &mut self.task.streams[stream] else {
+        let Some(source) = &mut self.streams[stream] else {
             return;
         };
         match source.read(&mut buffer) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Ok(0) | Err(_) => self.task.streams[stream] = None,
+            Ok(0) | Err(_) => self.streams[stream] = None,
             Ok(read) => {
                 let kind = [Stream::Output, Stream::Error][stream];
-                self.task.log.append(kind, now_ns(), &buffer[..read]);
+                self.log.append(kind, now_ns(), &buffer[..read]);
             }
         }
     }
 
     /// A task that lost one process to the memory limit is not what was asked for any more: it ends whole.
     fn check_memory(&mut self) {
-        if let Some(alarm) = &self.task.memory.alarm
-            && !self.recheck_memory
+        if let Some(alarm) = &self.memory.alarm
+            && !self.memory.recheck
         {
             let _ = rustix::io::read(alarm, &mut [0; 8]); // only resets it
         }
         // Without a kill yet, the kernel may still be choosing; look again soon, once.
-        self.recheck_memory = self.task.memory.kills() == 0 && !self.recheck_memory;
-        if self.task.memory.kills() > 0 {
-            self.signal(Signal::KILL);
+        self.memory.recheck = self.memory.kills() == 0 && !self.memory.recheck;
+        if self.memory.kills() > 0 {
+            self.process.signal(Signal::KILL);
         }
-    }
-
-    fn signal(&self, signal: Signal) {
-        let _ = pidfd_send_signal(&self.task.process.handle, signal); // gone already is as good
     }
 
     /// Answers one message. False when the connection is over.
@@ -178,53 +126,52 @@ impl Watch {
     }
 
     fn answer(&mut self, request: Request) -> Result<(Reply, Vec<OwnedFd>), Refusal> {
-        let calls = self.task.calls.as_ref();
-        let busy = |error| Refusal::new(RefusalCode::Busy, format!("could not make sockets: {error}"));
-        let refuse = |code, message| Err(Refusal::new(code, message));
-        match request {
-            Request::Signal { signal, .. } => self.end(signal),
+        let calls = self.calls.as_ref();
+        let sockets = match request {
             Request::Sockets { count, .. } if !(1..=MAX_SOCKETS).contains(&count) => {
-                return refuse(RefusalCode::Invalid, "ask for 1 to 32 sockets");
+                return Err(Refusal::invalid("ask for 1 to 32 sockets"));
             }
-            Request::Sockets { count, datagrams, .. } => {
-                return Ok((Reply::Sockets, sockets(count, datagrams).map_err(busy)?));
-            }
+            Request::Sockets { count, datagrams, .. } => sockets(count, datagrams),
             Request::Calls { .. } => {
-                let Some(calls) = calls else {
-                    let message = "the task was started without a network for calls";
-                    return refuse(RefusalCode::Unsupported, message);
-                };
-                return Ok((Reply::Sockets, calls.sockets().map_err(busy)?));
+                let message = "the task was started without a network for calls";
+                let calls = calls.ok_or_else(|| Refusal::new(RefusalCode::Unsupported, message));
+                calls?.sockets()
             }
-            Request::Reach { open, .. } if open.len() > MAX_DESTINATIONS => {
-                return refuse(RefusalCode::Invalid, "a task can call at most 1024 places");
-            }
-            Request::Reach { open, .. } => calls.into_iter().for_each(|calls| calls.reach(&open)),
             Request::RefusedCalls { .. } => {
                 let refused = calls.map_or_else(Vec::new, Calls::refused);
                 return Ok((Reply::RefusedCalls(refused), Vec::new()));
             }
-            _ => return refuse(RefusalCode::Invalid, "this is for the launcher to answer"),
-        }
-        Ok((Reply::Done, Vec::new()))
+            Request::Reach { open, .. } if open.len() > MAX_DESTINATIONS => {
+                return Err(Refusal::invalid("a task can call at most 1024 places"));
+            }
+            Request::Reach { open, .. } => {
+                calls.into_iter().for_each(|calls| calls.reach(&open));
+                return Ok((Reply::Done, Vec::new()));
+            }
+            Request::Signal { signal, .. } => {
+                self.end(signal);
+                return Ok((Reply::Done, Vec::new()));
+            }
+            _ => return Err(Refusal::invalid("this is for the launcher to answer")),
+        };
+        let sockets = sockets.step_as(RefusalCode::Busy, "make sockets")?;
+        Ok((Reply::Sockets, sockets))
     }
 
     fn end(&mut self, signal: TaskSignal) {
-        let spec = &self.task.spec;
-        match signal {
-            TaskSignal::Kill => self.signal(Signal::KILL),
-            TaskSignal::Term => {
-                self.signal(sys::signal(spec.stop_signal).unwrap_or(Signal::TERM));
-                let grace = Duration::from_millis(spec.stop_grace_ms);
-                self.kill_at.get_or_insert(clock::monotonic() + grace);
-            }
+        self.process.signal(match signal {
+            TaskSignal::Kill => Signal::KILL,
+            TaskSignal::Term => sys::signal(self.spec.stop_signal).unwrap_or(Signal::TERM),
+        });
+        if signal == TaskSignal::Term {
+            let grace = Duration::from_millis(self.spec.stop_grace_ms);
+            self.kill_at.get_or_insert(clock::monotonic() + grace);
         }
     }
 
     /// Lets a launcher in: root, as the folder of the socket already says.
     fn admit(&mut self) {
-        let Ok(socket) = accept_with(&self.task.listener, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK)
-        else {
+        let Ok(socket) = accept_with(&self.listener, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK) else {
             return;
         };
         let root = rustix::net::sockopt::socket_peercred(&socket).is_ok_and(|peer| peer.uid.is_root());
@@ -235,24 +182,22 @@ impl Watch {
     }
 
     /// Records the end: first the log's rest, then the record, then whoever listens.
-    fn finish(mut self) -> io::Result<()> {
-        let (step, deadline) = (clock::timespec(DRAIN_STEP), clock::monotonic() + DRAIN_AT_MOST);
+    pub(super) fn finish(mut self) -> io::Result<()> {
+        let deadline = clock::monotonic() + DRAIN_AT_MOST;
         for stream in [0, 1] {
-            while let Some(source) = &self.task.streams[stream]
+            while let Some(source) = &self.streams[stream]
                 && clock::monotonic() < deadline
-                && poll(&mut [PollFd::new(source, PollFlags::IN)], Some(&step))? > 0
+                && clock::readable(source, Some(clock::monotonic() + DRAIN_STEP))?
             {
                 self.log_some(stream);
             }
         }
-        self.task.log.finish(now_ns());
-        let process = WaitId::PidFd(self.task.process.handle.as_fd());
-        let status = waitid(process, WaitIdOptions::EXITED)?;
-        let out_of_memory = self.task.memory.kills() > 0;
-        let refused_processes = count(self.task.pids_events.as_ref(), "max ");
-        let limits = &self.task.spec.limits;
-        let record = record(status.as_ref(), out_of_memory, refused_processes, limits);
-        write_record(&self.task.folder, &record)?;
+        self.log.finish(now_ns());
+        let cause = self.process.reap()?;
+        let out_of_memory = self.memory.kills() > 0;
+        let refused_processes = count(self.pids_events.as_ref(), "max ");
+        let record = record(cause, out_of_memory, refused_processes, &self.spec.limits);
+        write_record(&self.folder, &record)?;
         for connection in &self.connections {
             let _ = connection.send(&FromSupervisor::Exited(record.clone()), &[]); // else the file tells
         }
@@ -278,27 +223,12 @@ fn sockets(count: u32, datagrams: bool) -> io::Result<Vec<OwnedFd>> {
     (0..count).map(|_| one()).collect()
 }
 
-/// How a program ended.
-pub(crate) fn cause(status: Option<&WaitIdStatus>) -> ExitCause {
-    match status.map(|s| (s.exit_status(), s.terminating_signal())) {
-        Some((Some(code), _)) => ExitCause::Code(code),
-        Some((None, Some(signal))) => ExitCause::Signal(signal),
-        _ => ExitCause::Lost,
-    }
-}
-
 /// What is recorded of an end, in words that name the flag to change.
-fn record(
-    status: Option<&WaitIdStatus>,
-    out_of_memory: bool,
-    refused_processes: u64,
-    limits: &Limits,
-) -> ExitRecord {
-    let cause = cause(status);
+fn record(cause: ExitCause, out_of_memory: bool, refused_processes: u64, limits: &Limits) -> ExitRecord {
     let mut message = match cause {
         ExitCause::Code(code) => format!("exited with code {code}"),
         ExitCause::Signal(signal) => format!("killed by signal {signal}"),
-        ExitCause::NeverRan | ExitCause::Lost => "its end was not seen".to_owned(),
+        ExitCause::Lost => "its end was not seen".to_owned(),
     };
     if out_of_memory {
         let mib = limits.memory_bytes >> 20;
@@ -333,7 +263,7 @@ mod tests {
 
     #[test]
     fn an_end_for_want_of_memory_names_the_flag() {
-        let message = record(None, true, 0, &Limits::default()).message;
+        let message = record(ExitCause::Lost, true, 0, &Limits::default()).message;
         assert!(
             message.contains("256 MiB") && message.contains("--limit-memory"),
             "{message}"
@@ -342,7 +272,7 @@ mod tests {
 
     #[test]
     fn an_end_at_the_process_limit_names_the_flag() {
-        let message = record(None, false, 3, &Limits::default()).message;
+        let message = record(ExitCause::Lost, false, 3, &Limits::default()).message;
         assert!(
             message.contains("512 processes") && message.contains("--limit-pids"),
             "{message}"

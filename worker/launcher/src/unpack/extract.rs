@@ -8,17 +8,19 @@
 
 use super::tree;
 use crate::id_range::MAX_ID;
+use crate::place::{create_file, give};
 use crate::sandbox::namespaces::NOBODY;
 use bulkhead_layer::{Before, Layer, LayerError, Make, Step, Summary, split};
 use rustix::fs::{
-    AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid, chownat, fchmod, fchown,
-    futimens, linkat, mkdirat, mknodat, openat, openat2, symlinkat, unlinkat,
+    AtFlags, FileType, Mode, OFlags, ResolveFlags, fchmod, linkat, mkdirat, mknodat, openat2, symlinkat,
+    unlinkat,
 };
 use rustix::io::Errno;
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::fs::FileTimes;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::time::{Duration, UNIX_EPOCH};
 
 /// Times beyond this (in the year 2242) count as this.
 const MAX_TIME: u64 = 1 << 33;
@@ -41,12 +43,11 @@ pub fn extract(
             let (parent, name) = split(folder);
             mkdirat(open_folder(root, parent)?, name, FOLDER_MODE).map_err(io::Error::from)?;
         }
-        let (parent, name) = split(&step.path);
+        let (parent, _) = split(&step.path);
         if last.0 != parent {
             last = (parent.to_vec(), open_folder(root, parent)?);
         }
-        let content = |buffer: &mut [u8]| layer.read_content(buffer);
-        make(&step, root, &last.1, name, &mut buffer, content)?;
+        make(&step, root, &last.1, &mut layer, &mut buffer)?;
     }
     let summary = layer.finish();
     write_masks(mask, &summary.masked)?;
@@ -58,10 +59,10 @@ fn make(
     step: &Step,
     root: BorrowedFd<'_>,
     folder: &OwnedFd,
-    name: &[u8],
+    layer: &mut Layer<'_>,
     buffer: &mut [u8],
-    mut content: impl FnMut(&mut [u8]) -> io::Result<usize>,
 ) -> io::Result<()> {
+    let (_, name) = split(&step.path);
     if step.before == Before::Other {
         match open_folder(folder.as_fd(), name) {
             Ok(former) => {
@@ -71,42 +72,30 @@ fn make(
             Err(_) => unlinkat(folder, name, AtFlags::empty())?,
         }
     }
-    let uid = Some(Uid::from_raw(id(step.owner.0)));
-    let gid = Some(Gid::from_raw(id(step.owner.1)));
+    let (uid, gid) = (id(step.owner.0), id(step.owner.1));
     match &step.make {
         Make::Folder => {
             if step.before != Before::Folder {
                 mkdirat(folder, name, FOLDER_MODE)?;
             }
             let made = open_folder(folder.as_fd(), name)?;
-            fchown(&made, uid, gid)?;
+            give(&made, "", uid, gid)?;
             fchmod(&made, Mode::from_raw_mode(step.mode & 0o1777))?;
         }
         Make::File => {
-            let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let mut file = File::from(openat(folder, name, flags, Mode::from_raw_mode(0o600))?);
-            loop {
-                match content(buffer)? {
-                    0 => break,
-                    read => file.write_all(&buffer[..read])?,
-                }
+            let mut file = create_file(folder, name, 0o600)?;
+            while let read @ 1.. = layer.read_content(buffer)? {
+                file.write_all(&buffer[..read])?;
             }
-            fchown(&file, uid, gid)?;
+            give(&file, "", uid, gid)?;
             // No set-user-id, no set-group-id: no_new_privs ignores them, so nothing can rely on them.
             fchmod(&file, Mode::from_raw_mode(step.mode & 0o777))?;
-            let time = Timespec {
-                tv_sec: i64::try_from(step.modified.min(MAX_TIME)).expect("below the limit"),
-                tv_nsec: 0,
-            };
-            let times = Timestamps {
-                last_access: time,
-                last_modification: time,
-            };
-            futimens(&file, &times)?;
+            let time = UNIX_EPOCH + Duration::from_secs(step.modified.min(MAX_TIME));
+            file.set_times(FileTimes::new().set_accessed(time).set_modified(time))?;
         }
         Make::Symlink(target) => {
             symlinkat(target.as_slice(), folder, name)?;
-            chownat(folder, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;
+            give(folder, name, uid, gid)?;
         }
         Make::Hardlink(from) => {
             let (parent, from) = split(from);

@@ -10,16 +10,15 @@ pub mod tree;
 
 use crate::connection::Connection;
 use crate::id_range::IMAGE_RANGE;
-use crate::message::{Compression, DISK_FULL, DiffId, Refusal, RefusalCode, is_full};
+use crate::message::{DISK_FULL, Refusal, RefusalCode, UnpackLayer, is_full};
 use crate::place::open_folder;
 use crate::role::next;
 use crate::sandbox::confine::become_namespace_root;
 use crate::sandbox::mounts::{attach, change_root, clone_tree};
-use crate::sandbox::namespaces::{TASK_NAMESPACES, reap, write_maps};
+use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
 use crate::sandbox::options::set_limit;
 use crate::sandbox::seccomp::Filters;
-use crate::sandbox::sys::{self, Process};
-use crate::sandbox::{SetupError, Step, capabilities, child};
+use crate::sandbox::{Step, capabilities, child, sys};
 use bulkhead_layer::{Hash, Layer, LayerError, Limits};
 use rustix::fs::{CWD, Mode};
 use rustix::io::Errno;
@@ -45,12 +44,7 @@ const MAX_MEMORY_BYTES: u64 = 1 << 30;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Job {
     /// Fill it from an archive.
-    Unpack {
-        /// What the uncompressed archive must hash to.
-        diff_id: DiffId,
-        /// How it is compressed.
-        compression: Compression,
-    },
+    Unpack(UnpackLayer),
     /// Compute its digest.
     Verify,
     /// Empty it.
@@ -91,7 +85,7 @@ fn isolate(channel: &Connection, job: &Job, descriptors: Vec<OwnedFd>) -> Result
     let filters = Filters::read(next(&mut descriptors)?)?;
     let blob = descriptors.next().map(File::from);
     rustix::process::fchdir(&folder).step("enter the layer's folder")?;
-    let map_ids = |process: &Process| Ok(write_maps(process, 0, IMAGE_RANGE.base()).step("map its ids")?);
+    let map_ids = |process: &_| map_ids(process, IMAGE_RANGE);
     let (process, ()) = child::start(TASK_NAMESPACES, None, map_ids, |report| {
         let limits = Limits::default();
         confine(&filters, Some(&limits))?;
@@ -100,12 +94,12 @@ fn isolate(channel: &Connection, job: &Job, descriptors: Vec<OwnedFd>) -> Result
         let _ = channel.send(&outcome, &[]); // without a launcher nobody wants to know
         sys::exit_now(0)
     })?;
-    Ok(reap(&process).step("wait for its end")?)
+    process.reap().map(drop).step("wait for its end")
 }
 
 /// The current folder becomes everything there is; then privileges go. Somebody's own data has no limits.
-pub(crate) fn confine(filters: &Filters, limits: Option<&Limits>) -> Result<(), SetupError> {
-    become_namespace_root().step("become root of the namespace")?;
+pub(crate) fn confine(filters: &Filters, limits: Option<&Limits>) -> Result<(), Refusal> {
+    become_namespace_root()?;
     let folder = clone_tree(".").step("enter the folder")?;
     attach(&folder, ".").step("enter the folder")?;
     change_root(&folder).step("leave the host's tree")?;
@@ -139,10 +133,9 @@ fn work(job: &Job, blob: Option<File>, limits: &Limits) -> Outcome {
     let root = open("root").step("open the layer")?;
     let mask = open("mask").step("open the layer")?;
     let mut totals = Totals::default();
-    if let Job::Unpack { diff_id, compression } = job {
-        let missing = || Refusal::new(RefusalCode::Invalid, "no blob came with the request");
-        let blob = blob.ok_or_else(missing)?;
-        let unpacked = unpack(blob, *compression, diff_id, (root.as_fd(), mask.as_fd()), limits);
+    if let Job::Unpack(wanted) = job {
+        let blob = blob.ok_or_else(|| Refusal::invalid("no blob came with the request"))?;
+        let unpacked = unpack(blob, wanted, [root.as_fd(), mask.as_fd()], limits);
         if unpacked.is_err() {
             // Here rather than by root: only ids of the image range ever touch what an image brought.
             for folder in [&root, &mask] {
@@ -156,18 +149,13 @@ fn work(job: &Job, blob: Option<File>, limits: &Limits) -> Outcome {
     Ok(totals)
 }
 
-fn unpack(
-    blob: File,
-    compression: Compression,
-    diff_id: &DiffId,
-    (root, mask): (BorrowedFd<'_>, BorrowedFd<'_>),
-    limits: &Limits,
-) -> Outcome {
+fn unpack(blob: File, wanted: &UnpackLayer, [root, mask]: [BorrowedFd<'_>; 2], limits: &Limits) -> Outcome {
+    let diff_id = &wanted.diff_id;
     let refused = |error: LayerError| match &error {
         LayerError::Read(error) if is_full(error) => Refusal::new(RefusalCode::NoSpace, DISK_FULL),
         _ => Refusal::new(RefusalCode::HostileLayer, error.to_string()),
     };
-    let layer = Layer::open(blob, compression, Hash::Sha256, limits).map_err(refused)?;
+    let layer = Layer::open(blob, wanted.compression, Hash::Sha256, limits).map_err(refused)?;
     let summary = extract::extract(layer, root, mask).map_err(refused)?;
     let found = summary.digest.unwrap_or_default();
     if found != diff_id.hex() {

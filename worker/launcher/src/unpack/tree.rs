@@ -1,15 +1,15 @@
 //! The digest of an unpacked tree, its removal, and copies of parts of it.
 
-use crate::place::open_folder;
+use crate::place::{create_file, give, open_folder};
 use blake3::Hasher;
 use rustix::fs::{
-    AtFlags, Dir, FileType, Gid, Mode, OFlags, RenameFlags, Stat, Timespec, Timestamps, Uid, chmodat,
-    chownat, fstat, mkdirat, openat, readlinkat, renameat_with, statat, symlinkat, unlinkat, utimensat,
+    AtFlags, Dir, FileType, Mode, OFlags, RenameFlags, Stat, Timespec, Timestamps, chmodat, fstat, mkdirat,
+    openat, readlinkat, renameat_with, statat, symlinkat, unlinkat, utimensat,
 };
 use rustix::io::Errno;
 use std::ffi::{CStr, CString};
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
 const READ: OFlags = OFlags::RDONLY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
@@ -47,7 +47,7 @@ fn digest_folder(hash: &mut Hasher, folder: BorrowedFd<'_>, depth: usize) -> io:
             }
             FileType::RegularFile => {
                 hash.update(&facts.st_size.to_le_bytes());
-                digest_content(hash, File::from(openat(folder, &name, READ, Mode::empty())?))?;
+                hash.update_reader(File::from(openat(folder, &name, READ, Mode::empty())?))?;
             }
             FileType::Symlink => part(hash, readlinkat(folder, &name, Vec::new())?.as_bytes()),
             _ => drop(hash.update(&facts.st_rdev.to_le_bytes())),
@@ -64,71 +64,38 @@ fn digest_facts(hash: &mut Hasher, facts: &Stat) {
     }
 }
 
-fn digest_content(hash: &mut Hasher, mut file: File) -> io::Result<()> {
-    let mut buffer = vec![0; 64 * 1024];
-    loop {
-        match file.read(&mut buffer)? {
-            0 => return Ok(()),
-            read => {
-                hash.update(&buffer[..read]);
-            }
-        }
-    }
-}
-
 /// Removes everything in a folder, however deep it is: a task may have made it. What is inside a folder is moved up before that
 /// one goes, so that neither stack nor descriptors grow with the depth.
 pub fn empty(folder: BorrowedFd<'_>) -> io::Result<()> {
-    let mut moved = 0;
-    loop {
-        let found = names(folder, NAMES_AT_ONCE)?;
-        if found.is_empty() {
-            return Ok(());
+    let mut moved = 0_u64;
+    let mut move_up = |inner: BorrowedFd<'_>, name: &CStr| loop {
+        moved += 1;
+        let new = format!(".moved-{moved}");
+        match renameat_with(inner, name, folder, new, RenameFlags::NOREPLACE) {
+            Err(Errno::EXIST) => {} // a task called something so
+            result => return Ok(result?),
         }
+    };
+    drain(folder, &mut |_, name| {
+        drain(open_folder(folder, name)?.as_fd(), &mut move_up)?;
+        Ok(unlinkat(folder, name, AtFlags::REMOVEDIR)?)
+    })
+}
+
+/// Removes the entries of a folder until none is left. Those that are folders themselves are for `take_away` to get out of it.
+fn drain(
+    folder: BorrowedFd<'_>,
+    take_away: &mut impl FnMut(BorrowedFd<'_>, &CStr) -> io::Result<()>,
+) -> io::Result<()> {
+    while let found @ [_, ..] = &names(folder, NAMES_AT_ONCE)?[..] {
         for name in found {
-            if !unlink(folder, &name)? {
-                flatten(folder, open_folder(folder, &name)?.as_fd(), &mut moved)?;
-                unlinkat(folder, &name, AtFlags::REMOVEDIR)?;
+            match unlinkat(folder, name, AtFlags::empty()) {
+                Err(Errno::ISDIR) => take_away(folder, name)?,
+                result => result?,
             }
         }
     }
-}
-
-/// Removes what is in `inner` but for its folders, which move to `top`.
-fn flatten(top: BorrowedFd<'_>, inner: BorrowedFd<'_>, moved: &mut u64) -> io::Result<()> {
-    loop {
-        let found = names(inner, NAMES_AT_ONCE)?;
-        if found.is_empty() {
-            return Ok(());
-        }
-        for name in found {
-            let mut is_left = !unlink(inner, &name)?;
-            while is_left {
-                *moved += 1;
-                match renameat_with(
-                    inner,
-                    &name,
-                    top,
-                    format!(".moved-{moved}"),
-                    RenameFlags::NOREPLACE,
-                ) {
-                    Err(Errno::EXIST) => {} // a task called something so
-                    result => {
-                        result?;
-                        is_left = false;
-                    }
-                }
-            }
-        }
-    }
-}
-
-/// Removes whatever has this name. `false` for a folder, which stays.
-fn unlink(folder: BorrowedFd<'_>, name: &CString) -> io::Result<bool> {
-    match unlinkat(folder, name, AtFlags::empty()) {
-        Err(Errno::ISDIR) => Ok(false),
-        result => Ok(result.map(|()| true)?),
-    }
+    Ok(())
 }
 
 /// Copies what is in a folder, with owners, modes and times. Answers whether there was anything.
@@ -143,16 +110,13 @@ pub fn copy(from: BorrowedFd<'_>, to: BorrowedFd<'_>) -> io::Result<bool> {
                 copy(open_folder(from, name)?.as_fd(), open_folder(to, name)?.as_fd())?;
             }
             FileType::RegularFile => {
-                let write = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
                 let mut source = File::from(openat(from, name, READ, Mode::empty())?);
-                let mut target = File::from(openat(to, name, write, Mode::RUSR)?);
-                io::copy(&mut source, &mut target)?;
+                io::copy(&mut source, &mut create_file(to, name, 0o400)?)?;
             }
             FileType::Symlink => symlinkat(readlinkat(from, name, Vec::new())?, to, name)?,
             _ => continue, // an unpacked layer has nothing else
         }
-        let (uid, gid) = (Uid::from_raw(facts.st_uid), Gid::from_raw(facts.st_gid));
-        chownat(to, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
+        give(to, name, facts.st_uid, facts.st_gid)?;
         if kind != FileType::Symlink {
             let rights = Mode::from_raw_mode(facts.st_mode & 0o7777);
             chmodat(to, name, rights, AtFlags::empty())?;

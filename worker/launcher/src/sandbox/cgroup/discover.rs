@@ -4,7 +4,7 @@ use super::Version;
 use std::path::{Path, PathBuf};
 
 /// Controllers that limits need.
-pub(super) const WANTED: [&str; 3] = ["memory", "pids", "cpu"];
+pub(crate) const WANTED: [&str; 3] = ["memory", "pids", "cpu"];
 /// Controllers of version 1 that limit nothing here: a Java program that misses one of them believes none of the limits.
 const ACCOMPANYING: [&str; 2] = ["cpuset", "cpuacct"];
 
@@ -34,32 +34,25 @@ pub(crate) fn discover(
         let (Some(names), Some(path)) = (fields.next(), fields.next()) else {
             continue;
         };
-        let version = if names.is_empty() {
-            Version::V2
-        } else {
-            Version::V1
+        let version = match names {
+            "" => Version::V2,
+            _ => Version::V1,
         };
-        let of_v1 = names
-            .split(',')
-            .filter(|name| WANTED.contains(name) || ACCOMPANYING.contains(name));
-        let mut controllers: Vec<String> = of_v1.map(str::to_owned).collect();
-        if version == Version::V1 && controllers.is_empty() {
-            continue;
-        }
         let Some((root, mount)) = mount_of(mountinfo, version, names) else {
             continue;
         };
         // In a container, the mount shows a part of the hierarchy only.
         let below = path.strip_prefix(root).unwrap_or(path).trim_start_matches('/');
-        let own = if below.is_empty() {
-            mount.clone()
-        } else {
-            mount.join(below)
+        let own: PathBuf = mount.join(below).components().collect();
+        let listed = match version {
+            Version::V1 => names.replace(',', " "),
+            Version::V2 => controllers_of(&own),
         };
-        if version == Version::V2 {
-            let listed = controllers_of(&own);
-            let listed = listed.split_whitespace().filter(|name| WANTED.contains(name));
-            controllers = listed.map(str::to_owned).collect();
+        let is_used = |it: &&str| WANTED.contains(it) || version == Version::V1 && ACCOMPANYING.contains(it);
+        let used = listed.split_whitespace().filter(is_used);
+        let controllers: Vec<String> = used.map(str::to_owned).collect();
+        if version == Version::V1 && controllers.is_empty() {
+            continue;
         }
         found.push(Hierarchy {
             version,

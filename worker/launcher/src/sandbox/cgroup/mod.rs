@@ -7,17 +7,19 @@
 mod discover;
 mod settings;
 
-pub(crate) use discover::{Hierarchy, discover};
+pub(crate) use discover::{Hierarchy, WANTED, discover};
 
-use crate::message::Limits;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use super::Step;
+use super::process::Process;
+use crate::message::{Limits, Refusal};
+use crate::place::if_there;
+use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use discover::WANTED;
 use settings::settings;
 
 /// Where programs look for their limits, from the root.
@@ -126,6 +128,18 @@ impl Groups {
         Ok(())
     }
 
+    /// Opens the groups, and gives a function that moves a waiting child into them. That works after the host's tree was left, too.
+    pub(crate) fn entrance(&self) -> Result<impl Fn(&Process) -> Result<(), Refusal>, Refusal> {
+        let open = |folder: &Path| File::options().write(true).open(folder.join("cgroup.procs"));
+        let lists: io::Result<Vec<File>> = self.folders().map(open).collect();
+        let lists = lists.step("open its control groups")?;
+        Ok(move |process: &Process| {
+            let enter = |mut list: &File| list.write_all(process.pid.to_string().as_bytes());
+            let moved = lists.iter().try_for_each(enter);
+            moved.step("move it into its control groups")
+        })
+    }
+
     /// What a task sees of its groups, and where programs look for it: the unified group itself, or a folder for each controller.
     pub(crate) fn shown(&self) -> Vec<(String, &Path)> {
         let several = self.0.iter().any(|group| group.version == Version::V1);
@@ -203,11 +217,7 @@ fn inner(folder: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Kills every process of one group. Returns whether there was none.
 fn kill_members(folder: &Path) -> io::Result<bool> {
-    let members = match fs::read_to_string(folder.join("cgroup.procs")) {
-        Ok(members) => members,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
-        Err(error) => return Err(error),
-    };
+    let members = if_there(fs::read_to_string(folder.join("cgroup.procs")))?.unwrap_or_default();
     if members.trim().is_empty() {
         return Ok(true);
     }
@@ -217,9 +227,9 @@ fn kill_members(folder: &Path) -> io::Result<bool> {
         return Ok(false);
     }
     let members = members.lines().filter_map(|line| line.parse().ok());
-    for pid in members.filter_map(Pid::from_raw) {
-        let process = pidfd_open(pid, PidfdFlags::empty());
-        let _ = process.and_then(|it| pidfd_send_signal(it, Signal::KILL)); // gone meanwhile is what is wanted
+    // One that is gone meanwhile is as it should be.
+    for process in members.filter_map(|pid| Process::open(pid).ok()) {
+        process.signal(Signal::KILL);
     }
     Ok(false)
 }
@@ -240,11 +250,9 @@ pub(crate) fn remove_with_members(parent: &Path) -> io::Result<bool> {
 
 /// Removes a group. `false` while something is in it.
 pub(crate) fn remove_empty(folder: &Path) -> io::Result<bool> {
-    match fs::remove_dir(folder) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
+    match if_there(fs::remove_dir(folder)) {
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(false),
-        Err(error) => Err(error),
+        removed => removed.map(|_| true),
     }
 }
 

@@ -10,7 +10,7 @@ use crate::sandbox::namespaces::{NOBODY, host_mapping};
 const DEVICES: (usize, usize) = (256, 4);
 
 /// All of it, for one task.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct HostPlaces {
     /// Attached nowhere yet, and apart from the host's own mounts: what is mounted in one of them is not seen in the other.
     pub(super) mounts: Vec<Placed>,
@@ -31,20 +31,19 @@ pub(super) struct Device {
 impl HostPlaces {
     /// Opens what the host offers and the task wants, whose ids begin at `base`.
     pub(crate) fn open(offers: &[Offer], spec: &TaskSpec, base: u32) -> Result<HostPlaces, Refusal> {
-        let (mut mounts, mut devices) = (Vec::new(), Vec::new());
+        let mut host = HostPlaces::default();
         for wanted in &spec.host_folders {
             match wanted.is_device() {
-                true => devices.extend(find_devices(offers, wanted)?),
-                false => mounts.push(open(offers, wanted, base)?),
+                true => host.devices.extend(find_devices(offers, wanted)?),
+                false => host.mounts.push(open(offers, wanted, base)?),
             }
         }
-        Ok(HostPlaces { mounts, devices })
+        Ok(host)
     }
 }
 
 fn refusal(wanted: &HostFolder, why: &str) -> Refusal {
-    let message = format!("{} of the host: {why}", wanted.source);
-    Refusal::new(RefusalCode::Invalid, message)
+    Refusal::invalid(format!("{} of the host: {why}", wanted.source))
 }
 
 /// The offer that holds. Of those that lie in each other the inner one counts; who offers `/` does not mean the devices.
@@ -125,16 +124,12 @@ fn open(offers: &[Offer], wanted: &HostFolder, base: u32) -> Result<Placed, Refu
     let flags =
         OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
     let mount = open_tree(&opened, "", flags).step("open a folder of the host")?;
-    let mapping = host_mapping(owner, base).step("map the ids of a folder of the host")?;
+    let mapping = host_mapping(owner, base)?;
     mount_setattr(mount.as_fd(), access, Some(mapping.as_fd())).step_as(
         RefusalCode::Unsupported,
         "map the ids of a folder of the host, which its file system may not know",
     )?;
-    Ok(Placed {
-        path: wanted.path.clone(),
-        mount,
-        kind: Kind::Host(mode),
-    })
+    Ok(Placed::new(&wanted.path, mount, Kind::Host(mode)))
 }
 
 /// The folder or file, the owners of its offer, and the mode of its place in the task.

@@ -8,19 +8,19 @@
 //! place inside the image is opened below the image's root, without following links: nothing
 //! that an image brings can move a mount elsewhere.
 
+use super::Step;
 use super::sys::mount_setattr;
 use super::user::Identity;
-use super::{SetupError, Step};
 use crate::disk::{CONTENT, Disk};
 use crate::message::{
     FileOwner, HostFolder, Offer, Refusal, RefusalCode, Sandbox, TaskSpec, Tmpfs, WORKLOAD_API,
 };
-use crate::place::open_folder;
+use crate::place::{create_file, give, open_folder};
+use crate::supervisor::protocol::Assignment;
 use libc::{MOUNT_ATTR_NODEV, MOUNT_ATTR_NOEXEC, MOUNT_ATTR_NOSUID, MOUNT_ATTR_RDONLY};
 use nix::sched::{CloneFlags, unshare};
 use rustix::fs::{
-    AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, Uid, chmodat, chownat, fstat, mkdirat, openat,
-    openat2, symlinkat,
+    AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, chmodat, fstat, mkdirat, openat, openat2, symlinkat,
 };
 use rustix::io::Errno;
 use rustix::mount::{
@@ -43,9 +43,9 @@ mod secrets;
 mod skeleton;
 mod volumes;
 
-pub(crate) use host::HostPlaces;
+use host::HostPlaces;
 use primitive::*;
-pub(crate) use primitive::{Owner, attach, change_root, clone_tree, tmpfs_noswap};
+pub(crate) use primitive::{NO_GAIN, Owner, attach, change_root, clone_tree, new_mount, tmpfs_noswap};
 pub(crate) use skeleton::is_every_tasks;
 use skeleton::*;
 pub(crate) use volumes::NEW;
@@ -73,27 +73,6 @@ const SHM_BYTES: u64 = 64 << 20;
 /// `/tmp` unless the spec says otherwise.
 const TMP_BYTES: u64 = 64 << 20;
 
-/// What the file tree is made of.
-#[derive(Debug)]
-pub(crate) struct Tree<'a> {
-    /// The task.
-    pub spec: &'a TaskSpec,
-    /// The host id of its user 0.
-    pub base: u32,
-    /// Layer folders below the current one, which is the launcher's state folder; topmost first.
-    pub layers: &'a [String],
-    /// How the ids of layers and volumes appear, where not as they are.
-    pub mapping: Option<BorrowedFd<'a>>,
-    /// Names of its volumes' folders.
-    pub volumes: &'a [String],
-    /// File systems of volumes that have one of their own.
-    pub disks: &'a [Disk],
-    /// What it has of the host.
-    pub host: HostPlaces,
-    /// Places below the root, and the control group that is shown there, to be read.
-    pub groups: Vec<(String, &'a Path)>,
-}
-
 /// Mounts that wait for the task's process.
 #[derive(Debug)]
 pub(crate) struct Stage {
@@ -105,7 +84,7 @@ pub(crate) struct Stage {
     /// Where all mounts go: one that lies inside of another needs a place there.
     places: Vec<Place>,
     /// Listens where programs may ask for certificates of their own.
-    workload_api: Option<OwnedFd>,
+    pub workload_api: Option<OwnedFd>,
 }
 
 /// A path that something is mounted at, and the mode of what has to be there before: [`FILE`] is a file, and [`NEW`] a folder on disk.
@@ -135,44 +114,57 @@ enum Kind {
 }
 
 impl Stage {
-    /// Leaves the host's mounts and prepares the task's. `values` yields the secrets' bytes.
-    pub(crate) fn build(tree: Tree<'_>, values: Option<&mut dyn Read>) -> Result<Stage, SetupError> {
-        let spec = tree.spec;
+    /// Leaves the host's mounts and prepares the task's. `state` is the launcher's folder, `mapping` says how the ids of layers and volumes
+    /// appear, `disks` are the file systems of volumes that have one of their own, and `values` yields the secrets' bytes.
+    pub(crate) fn build(
+        task: &Assignment,
+        state: OwnedFd,
+        mapping: Option<OwnedFd>,
+        disks: &[Disk],
+        values: Option<impl Read>,
+    ) -> Result<Stage, Refusal> {
+        let (spec, base) = (&task.spec, task.record.range.base());
+        let mapping = mapping.as_ref().map(AsFd::as_fd);
+        let host = HostPlaces::open(&task.offers, spec, base)?;
+        // By the current folder, not by descriptor: only that one moves along into a new mount namespace.
+        rustix::process::fchdir(&state).step("enter the launcher's folder")?;
         leave_mounts()?;
-        for disk in tree.disks {
+        for disk in disks {
             disk.unlock().step("open a volume with its key")?;
             attach(&disk.mount, &disk.folder).step("mount a volume")?;
         }
         let in_memory = in_memory(spec);
-        let places = places(spec, &in_memory, &tree.host);
-        let mut placed = open_volumes(&tree)?;
+        let places = places(spec, &in_memory, &host);
+        let groups = task.record.groups.shown();
+        let mut placed = open_volumes(task, mapping)?;
         placed.extend(open_devices()?);
-        placed.extend(show_groups(&tree).step("show its control groups")?);
-        let layers = open_layers(&tree)?;
+        for (place, group) in &groups {
+            let shown = clone_read_only(&group.to_string_lossy()).step("show its control groups")?;
+            placed.push(Placed::new(&format!("/{place}"), shown, Kind::Ours));
+        }
+        let layers = task.layers.iter().map(|layer| open_layer(layer, mapping));
+        let layers: Vec<OwnedFd> = layers.collect::<Result<_, _>>()?;
         let names = names(spec);
 
-        enter_stage(tree.base)?;
+        enter_stage(base)?;
         // As root, who alone may make devices, while nothing is there that could lead elsewhere.
-        let dev = new_dev(tree.base, &tree.host).step("make /dev")?;
-        let secrets = values
-            .is_some()
-            .then(|| secrets::memory(spec, tree.base))
-            .transpose();
-        let secrets = secrets.step("make a place for secrets")?;
-        placed.extend(tree.host.mounts);
+        let dev = new_dev(base, &host).step("make /dev")?;
+        let secrets = values.is_some().then(|| secrets::memory(spec, base));
+        let secrets = secrets.transpose().step("make a place for secrets")?;
+        placed.extend(host.mounts);
 
-        let owner = Owner::become_id(tree.base);
-        build_skeleton(spec, &places, &tree.groups, &names).step("make the skeleton of the root")?;
+        let owner = Owner::become_id(base);
+        build_skeleton(spec, &places, &groups, &names).step("make the skeleton of the root")?;
         fill_dev(dev.as_fd()).step("fill /dev")?;
         let mut workload_api = None;
         if spec.network.as_ref().is_some_and(|it| it.workload_api) {
             let (listener, place) = open_workload_api().step("open the Workload API")?;
             workload_api = Some(listener);
-            placed.push(Placed::ours(WORKLOAD_API, place));
+            placed.push(Placed::new(WORKLOAD_API, place, Kind::Ours));
         }
         if spec.writable {
             let bytes = spec.limits.memory_bytes / 2;
-            let memory = tmpfs(tree.base, bytes, "0755", NO_GAIN).step("make a writable layer")?;
+            let memory = tmpfs(base, bytes, "0755", NO_GAIN).step("make a writable layer")?;
             attach(&memory, "u").step("make a writable layer")?;
             for folder in ["u/upper", "u/work"] {
                 make_folder(folder).step("make a writable layer")?;
@@ -184,9 +176,9 @@ impl Stage {
             attach(layer, &place).step("place a layer")?;
         }
         for place in &in_memory {
-            let made = tmpfs(tree.base, place.size_bytes, "1777", DATA_ONLY).step("make a tmpfs")?;
+            let made = tmpfs(base, place.size_bytes, "1777", DATA_ONLY).step("make a tmpfs")?;
             make_places(made.as_fd(), &place.path, &places).step("make a place inside a tmpfs")?;
-            placed.push(Placed::ours(&place.path, made));
+            placed.push(Placed::new(&place.path, made, Kind::Ours));
         }
         if let Some((memory, values)) = secrets.zip(values) {
             placed.extend(secrets::fill(&memory, spec, values)?);
@@ -243,10 +235,10 @@ impl Stage {
             }
         }
         seal(&proc).step("seal /proc")?;
-        Ok(change_root(&root).step("change the root")?)
+        change_root(&root).step("change the root")
     }
 
-    fn mount_root(&self, above: &str) -> Result<OwnedFd, SetupError> {
+    fn mount_root(&self, above: &str) -> Result<OwnedFd, Refusal> {
         let mut flags = MountFlags::NOSUID | MountFlags::NODEV;
         let mut options = format!(
             "lowerdir={above}{},redirect_dir=nofollow,metacopy=off",
@@ -256,26 +248,23 @@ impl Stage {
             true => options += ",upperdir=/u/upper,workdir=/u/work,userxattr",
             false => flags |= MountFlags::RDONLY,
         }
-        let mounted = CString::new(options)
-            .map_err(io::Error::from)
-            .and_then(|options| {
-                mount("overlay", "/r", "overlay", flags, options.as_c_str())?;
-                let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-                Ok(openat(CWD, "/r", flags, Mode::empty())?)
-            });
-        mounted.step("mount the image's layers")
+        let step = "mount the image's layers";
+        let options = CString::new(options).step(step)?;
+        mount("overlay", "/r", "overlay", flags, options.as_c_str()).step(step)?;
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        openat(CWD, "/r", flags, Mode::empty()).step(step)
     }
 
     /// Gives files, and new volumes of which the image says nothing, to the users that they are for. From here on nobody can change the files, nor
     /// volumes that are only to be read.
-    pub(crate) fn hand_over(&self, spec: &TaskSpec, who: &Identity) -> Result<(), SetupError> {
+    pub(crate) fn hand_over(&self, spec: &TaskSpec, who: &Identity) -> Result<(), Refusal> {
         for Placed { mount, kind, .. } in &self.placed {
             match kind {
                 Kind::Ours | Kind::Host(_) => {}
                 Kind::Secrets => secrets::hand_over(mount, spec, who)?,
                 Kind::File(owner) => {
                     if let Some(owner) = owner {
-                        secrets::own(mount, "", (owner.uid, owner.gid))?;
+                        give(mount, "", owner.uid, owner.gid).step("give a file to the task's user")?;
                     }
                     seal(mount).step("seal a file")?;
                 }
@@ -289,21 +278,15 @@ impl Stage {
         }
         Ok(())
     }
-
-    /// What takes the connections to the Workload API, if there is one.
-    pub(crate) fn take_workload_api(&mut self) -> Option<OwnedFd> {
-        self.workload_api.take()
-    }
 }
 
 impl Placed {
-    fn ours(path: &str, mount: OwnedFd) -> Placed {
+    fn new(path: &str, mount: OwnedFd, kind: Kind) -> Placed {
         let path = path.to_owned();
-        let kind = Kind::Ours;
         Placed { path, mount, kind }
     }
 
-    fn attach(&self, root: &OwnedFd, places: &[Place]) -> Result<(), SetupError> {
+    fn attach(&self, root: &OwnedFd, places: &[Place]) -> Result<(), Refusal> {
         let Placed { path, mount, kind } = self;
         match kind {
             Kind::Ours | Kind::Secrets => {
@@ -322,12 +305,7 @@ impl Placed {
 /// The writable places in memory: `/tmp` is one, unless something else is there.
 fn in_memory(spec: &TaskSpec) -> Vec<Tmpfs> {
     let mut all = spec.tmpfs.clone();
-    let on_disk = spec.volumes.iter().map(|it| &it.path);
-    let taken = on_disk.chain(spec.folders().map(|it| &it.path));
-    if !taken
-        .chain(all.iter().map(|it| &it.path))
-        .any(|path| path == "/tmp")
-    {
+    if !spec.mount_points().any(|path| path == "/tmp") {
         all.push(Tmpfs {
             path: "/tmp".to_owned(),
             size_bytes: TMP_BYTES,
@@ -358,59 +336,44 @@ fn places(spec: &TaskSpec, in_memory: &[Tmpfs], host: &HostPlaces) -> Vec<Place>
 
 /// Whether a place is in a folder that something on disk is mounted at.
 fn is_covered(path: &str, places: &[Place]) -> bool {
-    let mut folders = places.iter().filter(|(_, mode)| *mode == NEW);
-    folders.any(|(folder, _)| folder != path && Path::new(path).starts_with(folder))
+    with_mode(places, NEW).any(|folder| folder != path && Path::new(path).starts_with(folder))
 }
 
-/// The task's control groups, to be read.
-fn show_groups(tree: &Tree<'_>) -> io::Result<Vec<Placed>> {
-    let mut placed = Vec::new();
-    for (place, group) in &tree.groups {
-        let shown = clone_tree(&group.to_string_lossy())?;
-        mount_setattr(shown.as_fd(), MOUNT_ATTR_RDONLY | DATA_ONLY, None)?;
-        placed.push(Placed::ours(&format!("/{place}"), shown));
-    }
-    Ok(placed)
+/// The paths of the places that have this mode.
+fn with_mode(places: &[Place], wanted: u32) -> impl Iterator<Item = &String> {
+    let found = places.iter().filter(move |(_, mode)| *mode == wanted);
+    found.map(|(path, _)| path)
 }
 
-/// Its volumes, with its ids.
-fn open_volumes(tree: &Tree<'_>) -> Result<Vec<Placed>, SetupError> {
+/// The task's volumes. `mapping` says how their ids appear, where not as they are.
+fn open_volumes(task: &Assignment, mapping: Option<BorrowedFd<'_>>) -> Result<Vec<Placed>, Refusal> {
     let mut placed = Vec::new();
-    for (volume, name) in tree.spec.volumes.iter().zip(tree.volumes) {
+    for (volume, name) in task.spec.volumes.iter().zip(&task.record.volumes) {
         let content = if volume.bytes > 0 { CONTENT } else { "." };
         let mount = clone_tree(&format!("volumes/{name}/root/{content}")).step("open a volume")?;
-        mount_setattr(mount.as_fd(), NO_GAIN, tree.mapping)
+        mount_setattr(mount.as_fd(), NO_GAIN, mapping)
             .step_as(RefusalCode::Unsupported, "map the ids of a volume")?;
-        placed.push(Placed {
-            path: volume.path.clone(),
-            mount,
-            kind: Kind::Volume {
-                read_only: volume.read_only,
-            },
-        });
+        let read_only = volume.read_only;
+        placed.push(Placed::new(&volume.path, mount, Kind::Volume { read_only }));
     }
     Ok(placed)
 }
 
-fn open_layers(tree: &Tree<'_>) -> Result<Vec<OwnedFd>, SetupError> {
-    let mut layers = Vec::new();
-    for layer in tree.layers {
-        let mount = clone_tree(layer).step_as(RefusalCode::UnknownLayer, "open a layer")?;
-        mount_setattr(mount.as_fd(), MOUNT_ATTR_RDONLY | NO_GAIN, tree.mapping)
-            .step_as(RefusalCode::Unsupported, "map the ids of a layer")?;
-        layers.push(mount);
-    }
-    Ok(layers)
+fn open_layer(folder: &str, mapping: Option<BorrowedFd<'_>>) -> Result<OwnedFd, Refusal> {
+    let mount = clone_tree(folder).step_as(RefusalCode::UnknownLayer, "open a layer")?;
+    mount_setattr(mount.as_fd(), MOUNT_ATTR_RDONLY | NO_GAIN, mapping)
+        .step_as(RefusalCode::Unsupported, "map the ids of a layer")?;
+    Ok(mount)
 }
 
 /// From here on nobody else sees what this process mounts, nor it what others do.
-pub(crate) fn leave_mounts() -> Result<(), SetupError> {
+pub(crate) fn leave_mounts() -> Result<(), Refusal> {
     unshare(CloneFlags::CLONE_NEWNS).step("leave the host's mounts")?;
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).step("separate the mounts")
 }
 
 /// Enters what is on a volume, whose folder is the current one: `root`, with the file system over it that the volume may have.
-pub(crate) fn enter_volume(disk: Option<&Disk>) -> Result<(), SetupError> {
+pub(crate) fn enter_volume(disk: Option<&Disk>) -> Result<(), Refusal> {
     let Some(disk) = disk else {
         return rustix::process::chdir("root").step("enter the volume");
     };

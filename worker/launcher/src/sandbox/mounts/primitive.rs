@@ -2,13 +2,13 @@
 
 use super::*;
 
-pub(super) const NO_GAIN: u64 = MOUNT_ATTR_NOSUID | MOUNT_ATTR_NODEV;
+pub(crate) const NO_GAIN: u64 = MOUNT_ATTR_NOSUID | MOUNT_ATTR_NODEV;
 pub(super) const DATA_ONLY: u64 = NO_GAIN | MOUNT_ATTR_NOEXEC;
 /// Files in one tmpfs: kernel memory that its size does not count.
 const TMPFS_FILES: &str = "65536";
 
 /// A new file system, attached nowhere. An option without a value is a flag.
-fn new_mount(kind: &str, options: &[(&str, &str)], attributes: u64) -> io::Result<OwnedFd> {
+pub(crate) fn new_mount(kind: &str, options: &[(&str, &str)], attributes: u64) -> io::Result<OwnedFd> {
     let context = fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
     for (key, value) in options {
         match *value {
@@ -66,8 +66,7 @@ fn tmpfs_with(owner: u32, size: u64, further: &[(&str, &str)], attributes: u64) 
 pub(super) fn unswapped(owner: u32, size: u64) -> io::Result<OwnedFd> {
     unswapped_tmpfs(owner, size).or_else(|_| {
         let mount = new_mount("ramfs", &[("mode", "0755")], DATA_ONLY)?;
-        let (uid, gid) = (Uid::from_raw(owner), Gid::from_raw(owner));
-        chownat(&mount, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH)?;
+        give(&mount, "", owner, owner)?;
         Ok(mount)
     })
 }
@@ -81,6 +80,13 @@ pub(crate) fn clone_tree(path: &str) -> io::Result<OwnedFd> {
     Ok(open_tree(CWD, path, CLONED)?)
 }
 
+/// The same as data that can only be read.
+pub(super) fn clone_read_only(path: &str) -> io::Result<OwnedFd> {
+    let mount = clone_tree(path)?;
+    mount_setattr(mount.as_fd(), MOUNT_ATTR_RDONLY | DATA_ONLY, None)?;
+    Ok(mount)
+}
+
 /// What is at a place, with what is mounted below it.
 pub(super) fn clone_whole_tree(path: &str) -> io::Result<OwnedFd> {
     Ok(open_tree(CWD, path, CLONED | OpenTreeFlags::AT_RECURSIVE)?)
@@ -88,13 +94,8 @@ pub(super) fn clone_whole_tree(path: &str) -> io::Result<OwnedFd> {
 
 /// Puts a mount over a place of the current tree.
 pub(crate) fn attach(mount: &OwnedFd, path: &str) -> io::Result<()> {
-    Ok(move_mount(
-        mount,
-        "",
-        CWD,
-        path,
-        MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
-    )?)
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
+    Ok(move_mount(mount, "", CWD, path, flags)?)
 }
 
 pub(super) fn attach_to(mount: &OwnedFd, place: &OwnedFd) -> io::Result<()> {
@@ -113,13 +114,8 @@ pub(super) fn open_below(root: &OwnedFd, path: &str) -> Result<OwnedFd, Errno> {
 /// leads to somewhere in the task's own tree.
 pub(super) fn open_in(root: &OwnedFd, path: &str, kind: OFlags) -> Result<OwnedFd, Errno> {
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-    openat2(
-        root,
-        path,
-        OFlags::PATH | OFlags::CLOEXEC | kind,
-        Mode::empty(),
-        resolve,
-    )
+    let flags = OFlags::PATH | OFlags::CLOEXEC | kind;
+    openat2(root, path, flags, Mode::empty(), resolve)
 }
 
 pub(super) fn attach_below(root: &OwnedFd, mount: &OwnedFd, path: &str) -> io::Result<()> {

@@ -14,11 +14,7 @@ pub(super) fn memory(spec: &TaskSpec, owner: u32) -> io::Result<OwnedFd> {
 
 /// Moves the values from the stream into that memory; the buffer between is wiped. Gives the folder that is to be `/run/secrets`, and the
 /// files that are to be elsewhere.
-pub(super) fn fill(
-    memory: &OwnedFd,
-    spec: &TaskSpec,
-    values: &mut dyn Read,
-) -> Result<Vec<Placed>, SetupError> {
+pub(super) fn fill(memory: &OwnedFd, spec: &TaskSpec, mut values: impl Read) -> Result<Vec<Placed>, Refusal> {
     attach(memory, "f").step("make a place for secrets")?;
     make_folder("f/s").step("make a place for secrets")?;
     let mut buffer = Zeroizing::new([0; 8192]);
@@ -28,10 +24,9 @@ pub(super) fn fill(
             true => (format!("f/s/{}", secret.name), RIGHTS.0),
             false => (format!("f/{number}"), RIGHTS.1),
         };
-        let rights = Mode::from_raw_mode(secret.owner.map_or(rights, |it| it.mode));
-        let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
-        let file = openat(CWD, place.as_str(), flags, rights).step("make a secret's file")?;
-        let (mut file, mut left) = (File::from(file), secret.size as usize);
+        let rights = secret.owner.map_or(rights, |it| it.mode);
+        let mut file = create_file(CWD, &place, rights).step("make a secret's file")?;
+        let mut left = secret.size as usize;
         while left > 0 {
             let wanted = left.min(buffer.len());
             let read = values.read(&mut buffer[..wanted]).step("receive a secret")?;
@@ -42,38 +37,26 @@ pub(super) fn fill(
             left -= read;
         }
         if !secret.path.is_empty() {
-            placed.push(Placed {
-                path: secret.path.clone(),
-                mount: clone_tree(&place).step("show a file")?,
-                kind: Kind::File(secret.owner),
-            });
+            let mount = clone_tree(&place).step("show a file")?;
+            placed.push(Placed::new(&secret.path, mount, Kind::File(secret.owner)));
         }
     }
-    if values
-        .read(&mut buffer[..1])
-        .step("receive the end of the secrets")?
-        != 0
-    {
+    let surplus = values.read(&mut buffer[..1]);
+    if surplus.step("receive the end of the secrets")? != 0 {
         return Err(io::Error::other("more bytes than declared")).step("receive the secrets");
     }
-    placed.push(Placed {
-        path: "/run/secrets".to_owned(),
-        mount: clone_tree("f/s").step("show the secrets")?,
-        kind: Kind::Secrets,
-    });
+    let folder = clone_tree("f/s").step("show the secrets")?;
+    placed.push(Placed::new("/run/secrets", folder, Kind::Secrets));
     Ok(placed)
 }
 
 /// Gives the files in `/run/secrets` to the users that they are for; from here on nobody can change them. A program that starts as root to become
 /// another user often reads its secrets after that, so they are everybody's in its task, as container engines have them.
-pub(super) fn hand_over(folder: &OwnedFd, spec: &TaskSpec, who: &Identity) -> Result<(), SetupError> {
+pub(super) fn hand_over(folder: &OwnedFd, spec: &TaskSpec, who: &Identity) -> Result<(), Refusal> {
     let changes_user = spec.sandbox == Sandbox::Baseline && who.uid == 0;
     for file in spec.secrets.iter().filter(|it| it.path.is_empty()) {
-        own(
-            folder,
-            &file.name,
-            file.owner.map_or((who.uid, who.gid), |it| (it.uid, it.gid)),
-        )?;
+        let (uid, gid) = file.owner.map_or((who.uid, who.gid), |it| (it.uid, it.gid));
+        give(folder, &file.name, uid, gid).step("give a file to the task's user")?;
         if changes_user && file.owner.is_none() {
             let readable = Mode::from_raw_mode(RIGHTS.1);
             chmodat(folder, &file.name, readable, AtFlags::empty())
@@ -81,10 +64,4 @@ pub(super) fn hand_over(folder: &OwnedFd, spec: &TaskSpec, who: &Identity) -> Re
         }
     }
     seal(folder).step("seal the secrets")
-}
-
-pub(super) fn own(folder: &OwnedFd, name: &str, (uid, gid): (u32, u32)) -> Result<(), SetupError> {
-    let (uid, gid) = (Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)));
-    let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH;
-    chownat(folder, name, uid, gid, flags).step("give a file to the task's user")
 }

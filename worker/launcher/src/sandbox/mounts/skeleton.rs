@@ -47,7 +47,7 @@ pub(super) fn make_folder(path: impl AsRef<Path>) -> io::Result<()> {
 
 /// Exchanges the host's tree for a small one of ours, with a complete procfs in it: without one, the
 /// kernel refuses the task's own.
-pub(super) fn enter_stage(base: u32) -> Result<(), SetupError> {
+pub(super) fn enter_stage(base: u32) -> Result<(), Refusal> {
     let stage = tmpfs(base, 8 << 20, "0755", NO_GAIN).step("make the stage")?;
     attach(&stage, "stage").step("enter the stage")?;
     rustix::process::fchdir(&stage).step("enter the stage")?;
@@ -85,31 +85,26 @@ pub(super) fn build_skeleton(
         make_folder(format!("s/{place}"))?;
     }
     // A volume that something of ours lies in takes owner and mode from here: its task's user has to be able to write to it.
-    let volumes = places.iter().filter(|(_, mode)| *mode == NEW);
-    for place in volumes.map(|(path, _)| format!("s{path}")) {
+    let mut folders: Vec<&String> = with_mode(places, NEW).collect();
+    for place in folders.iter().map(|path| format!("s{path}")) {
         if Path::new(&place).exists() {
             fs::set_permissions(place, fs::Permissions::from_mode(0o777))?;
         }
     }
     // Below the image, so that a folder of its own keeps its owner and mode. Whoever works in one of ours may write there.
     fs::create_dir_all(format!("b{}", spec.workdir))?;
+    // Nobody may enter one of them, so what is inside another comes first.
+    folders.sort_by(|a, b| b.cmp(a));
     for layer in ["b", "v"] {
-        for (path, _) in places
-            .iter()
-            .filter(|(path, mode)| *mode == FILE && !is_covered(path, places))
-        {
+        for path in with_mode(places, FILE).filter(|path| !is_covered(path, places)) {
             let place = format!("{layer}{path}");
             make_folder(Path::new(&place).parent().unwrap_or(Path::new(layer)))?;
             File::create(place)?;
         }
-        let mut folders: Vec<&str> = Vec::new();
-        for (path, _) in places.iter().filter(|(_, mode)| *mode == NEW) {
+        for path in &folders {
             make_folder(format!("{layer}{path}"))?;
-            folders.push(path);
         }
-        // Nobody may enter one of them, so what is inside another comes first.
-        folders.sort_by(|a, b| b.cmp(a));
-        for path in folders {
+        for path in &folders {
             fs::set_permissions(format!("{layer}{path}"), fs::Permissions::from_mode(NEW))?;
         }
     }
@@ -200,9 +195,8 @@ pub(super) fn new_dev(base: u32, host: &HostPlaces) -> io::Result<OwnedFd> {
 }
 
 pub(super) fn fill_dev(dev: BorrowedFd<'_>) -> io::Result<()> {
-    let flags = OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     for (name, _, _) in DEVICES {
-        openat(dev, name, flags, Mode::from_raw_mode(0o644))?;
+        create_file(dev, name, 0o644)?;
     }
     for (name, target) in DEVICE_LINKS {
         symlinkat(target, dev, name)?;
@@ -218,13 +212,11 @@ pub(super) fn fill_dev(dev: BorrowedFd<'_>) -> io::Result<()> {
 pub(super) fn open_workload_api() -> io::Result<(OwnedFd, OwnedFd)> {
     let place = format!("s{WORKLOAD_API}");
     let listener = listen(Path::new(&place), SocketType::STREAM, 0o666)?;
-    let mount = clone_tree(&place)?;
-    mount_setattr(mount.as_fd(), MOUNT_ATTR_RDONLY | DATA_ONLY, None)?;
-    Ok((listener, mount))
+    Ok((listener, clone_read_only(&place)?))
 }
 
 /// The host's harmless devices, each checked to be what its name says.
-pub(super) fn open_devices() -> Result<Vec<Placed>, SetupError> {
+pub(super) fn open_devices() -> Result<Vec<Placed>, Refusal> {
     let mut devices = Vec::new();
     for (name, major, minor) in DEVICES {
         let path = format!("/dev/{name}");
@@ -235,7 +227,7 @@ pub(super) fn open_devices() -> Result<Vec<Placed>, SetupError> {
             return Err(io::Error::other(format!("{path} is not what it should be"))).step("check a device");
         }
         mount_setattr(mount.as_fd(), MOUNT_ATTR_NOSUID | MOUNT_ATTR_NOEXEC, None).step("seal a device")?;
-        devices.push(Placed::ours(&path, mount));
+        devices.push(Placed::new(&path, mount, Kind::Ours));
     }
     Ok(devices)
 }

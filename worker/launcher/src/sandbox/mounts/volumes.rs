@@ -7,7 +7,7 @@
 use super::*;
 use crate::clock;
 use crate::unpack::tree;
-use rustix::fs::{FlockOperation, Stat, fchmod, fchown, flock};
+use rustix::fs::{FlockOperation, Stat, fchmod, flock};
 use std::time::Duration;
 
 /// The mode of a volume's folder that no task has had yet, and of a folder that is there only for a volume to be put on. No program
@@ -15,7 +15,6 @@ use std::time::Duration;
 pub(crate) const NEW: u32 = 0o1000;
 /// How long a replica waits for another one that fills the same volume.
 const FILLED: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(10);
 
 /// Puts a volume where it belongs. A new one takes what the image has there, with owner and mode.
 pub(super) fn attach(mount: &OwnedFd, root: &OwnedFd, path: &str, places: &[Place]) -> io::Result<()> {
@@ -49,26 +48,16 @@ fn mode(facts: &Stat) -> u32 {
 
 /// The last change of both makes a volume one that is in use: who is interrupted before begins anew.
 fn own(folder: &OwnedFd, uid: u32, gid: u32, mode: u32) -> io::Result<()> {
-    fchown(folder, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
+    give(folder, "", uid, gid)?;
     Ok(fchmod(folder, Mode::from_raw_mode(mode))?)
 }
 
 /// Only who fills a new volume holds this, and no program of a task runs on it yet.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "no runtime is here, and the kernel cannot wait with a limit"
-)]
 fn lock(folder: &OwnedFd) -> io::Result<OwnedFd> {
     let lock = open_folder(folder, ".")?;
-    let until = clock::monotonic() + FILLED;
-    while flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-        if clock::monotonic() >= until {
-            return Err(io::Error::other(
-                "another task is still filling it with the image's files",
-            ));
-        }
-        std::thread::sleep(LOOK);
-    }
+    let is_locked = || Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok());
+    let late = "another task is still filling it with the image's files";
+    clock::retry(FILLED, late, is_locked)?;
     Ok(lock)
 }
 
