@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::Role;
-use bulkhead_simulated::{Simulated, SimulatedError, join_all};
+use bulkhead_simulated::{Simulated, join_all};
 use clap::Args;
 use futures::future::try_join_all;
 use serde_json::json;
@@ -127,12 +127,9 @@ fn write_for(path: &Path, bytes: &[u8], uid: u32) -> std::io::Result<()> {
 /// Is all of them, until it is ended. Those that have keys go on with them, the others join.
 pub(super) async fn run(options: Simulate) -> Result<Exit, Refusal> {
     let (data, managers) = (&options.data, &options.managers);
-    let failed = |e: SimulatedError| {
-        let causes: Vec<String> = std::iter::successors(Some(&e as &dyn std::error::Error), |e| e.source())
-            .map(ToString::to_string)
-            .collect();
+    let failed = |e: anyhow::Error| {
         let help = "'bulkhead dev down' removes the cluster; the managers' logs may say more";
-        Refusal::new(Code::DevFailed, "simulated workers", causes.join(": "), help)
+        Refusal::new(Code::DevFailed, "simulated workers", format!("{e:#}"), help)
     };
     let gone = |name: &str| match std::fs::remove_file(data.join(name)) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(unusable(data, &e)),

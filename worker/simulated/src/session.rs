@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use anyhow::{Context as _, anyhow};
 use bulkhead_identity::comeback::ComebackError;
 use bulkhead_identity::follow::{self, Due, Renewal, Told};
 use bulkhead_identity::seam::{Clock as _, SystemClock, SystemEntropy};
@@ -9,18 +10,17 @@ use bulkhead_identity::tls::{self, Expect};
 use bulkhead_identity::{Bundle, Identity};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
+use bulkhead_proto::wire::exec_output::Message as Output;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
-use bulkhead_proto::wire::{
-    ExecEnd, ExecOutput, LogUp, Managers, SessionHello, SessionUp, SignOfLife, exec_output,
-};
+use bulkhead_proto::wire::{ExecEnd, ExecOutput, LogUp, Managers, SessionHello, SessionUp, SignOfLife};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::{AGAIN, PATIENCE, Sessions, SimulatedError, description, tasks};
+use super::{AGAIN, GONE, PATIENCE, Sessions, description, tasks};
 
 /// Messages of a session that may wait.
 const QUEUE: usize = 64;
@@ -52,16 +52,15 @@ async fn session(
     name: &str,
     manager: &str,
     sessions: &watch::Sender<Sessions>,
-) -> Result<(), SimulatedError> {
+) -> anyhow::Result<()> {
     let channel = tls::channel(identity, manager, Expect::AnyManager)?;
     let mut client = DispatcherClient::new(channel.clone()).max_decoding_message_size(limits::MESSAGE_BYTES);
     let (up, messages) = mpsc::channel(QUEUE);
     let say = async |message: Up| {
-        let message = SessionUp {
-            message: Some(message),
-        };
-        up.send(message).await.map_err(|_| SimulatedError::Gone)
+        let message = Some(message);
+        up.send(SessionUp { message }).await.context(GONE)
     };
+    let ended = |status: tonic::Status| anyhow!("the manager ended it: {}", status.message());
     say(Up::Hello(SessionHello {
         description: Some(description(name)),
         trusts: identity.current().bundle.key_ids(),
@@ -69,30 +68,27 @@ async fn session(
     }))
     .await?;
     let opened = client.session(ReceiverStream::new(messages)).await;
-    let mut down = opened.map_err(Box::new)?.into_inner();
+    let mut down = opened.map_err(ended)?.into_inner();
     let mut pulse = interval(limits::WORKER_HEARTBEAT);
     pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let clock = SystemClock::start();
-    let now_ms = || i64::try_from(clock.wall_millis()).unwrap_or(i64::MAX);
     let mut sequence = 0;
     loop {
         let heard = tokio::select! {
             biased;
-            heard = down.message() => heard.map_err(Box::new)?.ok_or(SimulatedError::Gone)?,
+            heard = down.message() => heard.map_err(ended)?.context(GONE)?,
             _ = pulse.tick() => {
-                say(Up::Alive(SignOfLife { now: now_ms() })).await?;
+                say(Up::Alive(SignOfLife { now: clock.now_ms() })).await?;
                 continue;
             }
         };
         match heard.message {
             Some(Down::Welcome(_)) => sessions.send_modify(|now| {
-                *now = Sessions {
-                    begun: now.begun + 1,
-                    stands: true,
-                };
+                now.begun += 1;
+                now.stands = true;
             }),
             Some(Down::Assignments(told)) => {
-                for message in tasks::answer(told, &mut sequence, now_ms()) {
+                for message in tasks::answer(told, &mut sequence, clock.now_ms()) {
                     say(message).await?;
                 }
             }
@@ -101,19 +97,15 @@ async fn session(
                     return Ok(());
                 }
             }
-            Some(Down::Logs(asked)) => {
-                tokio::spawn(no_log(asked.stream, channel.clone()));
-            }
-            Some(Down::Exec(asked)) => {
-                tokio::spawn(no_program(asked.stream, channel.clone()));
-            }
+            Some(Down::Logs(asked)) => drop(tokio::spawn(no_log(asked.stream, client.clone()))),
+            Some(Down::Exec(asked)) => drop(tokio::spawn(no_program(asked.stream, client.clone()))),
             Some(Down::StatusAck(_) | Down::Beat(_) | Down::Published(_)) | None => {}
         }
     }
 }
 
 /// Trusts and uses what the manager says; whether that changed, which asks for a new session.
-async fn follow(identity: &Identity, told: &Managers, channel: &Channel) -> Result<bool, SimulatedError> {
+async fn follow(identity: &Identity, told: &Managers, channel: &Channel) -> anyhow::Result<bool> {
     let current = identity.current();
     let said = Told {
         roots: &told.roots,
@@ -123,7 +115,7 @@ async fn follow(identity: &Identity, told: &Managers, channel: &Channel) -> Resu
     match follow::due(&current, &said) {
         None => return Ok(false),
         Some(Due::Trust) => {
-            let bundle = Bundle::from_ders(told.roots.clone()).map_err(ComebackError::from)?;
+            let bundle = Bundle::from_ders(told.roots.clone())?;
             identity.replace(Arc::new(current.with_bundle(bundle)))?;
         }
         Some(Due::Renew) => drop(renew(identity, channel).await?),
@@ -134,8 +126,8 @@ async fn follow(identity: &Identity, told: &Managers, channel: &Channel) -> Resu
 /// Gets a new key and certificate over a connection that stands; how often a manager put it off.
 ///
 /// # Errors
-/// [`SimulatedError`], where none came for half a minute.
-pub async fn renew(identity: &Identity, channel: &Channel) -> Result<usize, SimulatedError> {
+/// Where none came for half a minute.
+pub async fn renew(identity: &Identity, channel: &Channel) -> anyhow::Result<usize> {
     let (end, mut put_off) = (Instant::now() + PATIENCE, 0);
     let renewal = Renewal::new(&SystemEntropy)?;
     let credentials = loop {
@@ -146,7 +138,7 @@ pub async fn renew(identity: &Identity, channel: &Channel) -> Result<usize, Simu
                 put_off += 1;
                 sleep(PAUSE).await;
             }
-            renewed => break renewed?,
+            renewed => break renewed.context("a simulated worker was not certified anew")?,
         }
     };
     identity.replace(Arc::new(credentials))?;
@@ -154,34 +146,24 @@ pub async fn renew(identity: &Identity, channel: &Channel) -> Result<usize, Simu
 }
 
 /// Answers who asks for a log. That one may have left.
-async fn no_log(stream: u64, channel: Channel) {
+async fn no_log(stream: u64, mut client: DispatcherClient<Channel>) {
     let part = LogUp {
         stream,
         error: tasks::NOTHING.into(),
         ..Default::default()
     };
-    let _ = DispatcherClient::new(channel)
-        .push_logs(tokio_stream::once(part))
-        .await;
+    let _ = client.push_logs(tokio_stream::once(part)).await;
 }
 
 /// Answers who asks for a program beside a task. That one may have left.
-async fn no_program(stream: u64, channel: Channel) {
+async fn no_program(stream: u64, mut client: DispatcherClient<Channel>) {
     let end = ExecEnd {
         error: tasks::NOTHING.into(),
         ..Default::default()
     };
-    let said = [
-        exec_output::Message::Stream(stream),
-        exec_output::Message::End(end),
-    ];
-    let said = said.map(|message| ExecOutput {
-        message: Some(message),
-    });
-    if let Ok(answered) = DispatcherClient::new(channel)
-        .serve_exec(tokio_stream::iter(said))
-        .await
-    {
+    let said = [Output::Stream(stream), Output::End(end)];
+    let said = said.map(|it| ExecOutput { message: Some(it) });
+    if let Ok(answered) = client.serve_exec(tokio_stream::iter(said)).await {
         let mut input = answered.into_inner();
         while let Ok(Some(_)) = input.message().await {} // until the manager has taken it
     }

@@ -75,7 +75,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
 }
 
 async fn closed(node: &mut Simulated) -> anyhow::Result<()> {
-    Ok(node.until(false).await?)
+    node.until(false).await
 }
 
 async fn refused(probe: &mut DispatcherClient<tonic::transport::Channel>) -> bool {
