@@ -4,9 +4,8 @@
 //! it was told last.
 
 use crate::link::Link;
-use crate::runtime::Runtime;
+use crate::member::Member;
 use crate::session::Connected;
-use bulkhead_identity::Subject;
 use bulkhead_proto::limits;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
@@ -15,11 +14,10 @@ use bulkhead_proto::wire::look_client::LookClient;
 use bulkhead_proto::wire::seen_cluster::Answer;
 use bulkhead_proto::wire::to_proxy::Message as To;
 use bulkhead_proto::wire::{
-    Carried, CountCalls, FromProxy, Kind, Managers, Membership, SeenCall, SeenCluster, ToProxy,
+    Carried, CountCalls, FromProxy, Kind, Membership, SeenCall, SeenCluster, ToProxy,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -35,42 +33,29 @@ const ANSWER: Duration = Duration::from_secs(5);
 const QUESTIONS: usize = 64;
 
 /// Ports of this host that could not be opened, and why.
-pub type Unopened = BTreeMap<HostPort, String>;
-
-/// What it is made of.
-#[derive(Debug)]
-pub struct Parts {
-    /// Leads to the proxy.
-    pub runtime: Runtime,
-    /// Who this node is.
-    pub subject: Subject,
-    /// Where published ports answer, and the port for calls of other nodes.
-    pub door: SocketAddr,
-    /// The manager that vouches for tasks.
-    pub connected: watch::Receiver<Option<Connected>>,
-    /// What managers told: with another key ring, tasks need new certificates.
-    pub managers: watch::Receiver<Managers>,
-    /// What there is to carry; nothing before it is known.
-    pub carried: watch::Receiver<Option<Arc<Carried>>>,
-    /// For the statuses of tasks.
-    pub unopened: watch::Sender<Unopened>,
-    /// Who wants to know what was called.
-    pub counts: mpsc::Receiver<Counts>,
-}
+pub(crate) type Unopened = BTreeMap<HostPort, String>;
 
 /// Waits for what was called on this node.
-pub type Counts = oneshot::Sender<Vec<SeenCall>>;
+pub(crate) type Counts = oneshot::Sender<Vec<SeenCall>>;
 
-/// Runs for as long as the agent does.
-pub async fn run(mut parts: Parts) {
-    while parts
-        .carried
+/// Runs for as long as the agent tells what is `carried`. The ports that are `unopened` are for the statuses of tasks; `counts` is who wants
+/// to know what was called.
+pub(crate) async fn run(
+    member: Arc<Member>,
+    mut carried: watch::Receiver<Option<Arc<Carried>>>,
+    unopened: watch::Sender<Unopened>,
+    mut counts: mpsc::Receiver<Counts>,
+) {
+    while carried
         .wait_for(|it| it.as_deref().is_some_and(is_any))
         .await
         .is_ok()
     {
-        let (ended, pause) = match parts.runtime.meet().await {
-            Ok(socket) => (parts.attend(socket).await, AGAIN / 10),
+        let (ended, pause) = match member.node.runtime.meet().await {
+            Ok(socket) => (
+                attend(&member, socket, &mut carried, &unopened, &mut counts).await,
+                AGAIN / 10,
+            ),
             Err(error) => (Err(io::Error::other(error)), AGAIN),
         };
         if let Err(error) = ended {
@@ -86,68 +71,76 @@ fn is_any(carried: &Carried) -> bool {
     !carried.tasks.is_empty() || published.is_some_and(|it| !it.services.is_empty())
 }
 
-impl Parts {
-    async fn attend(&mut self, socket: std::os::fd::OwnedFd) -> io::Result<()> {
-        let mut link: Link<ToProxy, FromProxy> = Link::new(socket)?;
-        self.managers.mark_changed();
-        self.carried.mark_changed();
-        self.unopened.send_replace(Unopened::new()); // another proxy may have opened them
-        let (mut asked, mut counting) = (JoinSet::new(), VecDeque::new());
-        loop {
-            let (number, message) = tokio::select! {
-                biased;
-                Ok(()) = self.managers.changed() => (0, To::Member(self.membership())),
-                changed = self.carried.changed() => {
-                    changed.map_err(io::Error::other)?;
-                    let carried = self.carried.borrow_and_update().clone();
-                    (0, To::Carried(carried.as_deref().cloned().unwrap_or_default()))
-                }
-                Some(answer) = asked.join_next() => answer.map_err(io::Error::other)?,
-                Some(counts) = self.counts.recv() => {
-                    counting.push_back(counts);
-                    (0, To::Count(CountCalls {}))
-                }
-                said = link.next() => {
-                    let FromProxy { number, message } = said?;
-                    match message.ok_or(io::ErrorKind::InvalidData)? {
-                        From::Unopened(said) => {
-                            let ports = said.ports.into_iter();
-                            let ports = ports.map(|it| (HostPort::from_number(it.port), it.reason));
-                            self.unopened.send_replace(ports.collect());
-                        }
-                        // One answer to each question, in their order.
-                        From::Counted(counted) => {
-                            let counts: Counts = counting.pop_front().ok_or(io::ErrorKind::InvalidData)?;
-                            let _ = counts.send(counted.calls); // who asked may have left
-                        }
-                        question @ (From::Certify(_) | From::Look(_)) => {
-                            let connected = self.connected.borrow().clone();
-                            let is_full = asked.len() >= QUESTIONS;
-                            asked.spawn(async move {
-                                let answer = match is_full {
-                                    true => To::Failure("too many ask at once; ask again".into()),
-                                    false => answer(connected, question).await,
-                                };
-                                (number, answer)
-                            });
-                        }
+/// Speaks with one proxy until it is gone.
+async fn attend(
+    member: &Member,
+    socket: std::os::fd::OwnedFd,
+    carried: &mut watch::Receiver<Option<Arc<Carried>>>,
+    unopened: &watch::Sender<Unopened>,
+    counts: &mut mpsc::Receiver<Counts>,
+) -> io::Result<()> {
+    let mut link: Link<ToProxy, FromProxy> = Link::new(socket)?;
+    // With another key ring, tasks need new certificates.
+    let mut managers = member.told.subscribe();
+    managers.mark_changed();
+    carried.mark_changed();
+    unopened.send_replace(Unopened::new()); // another proxy may have opened them
+    let (mut asked, mut counting) = (JoinSet::new(), VecDeque::new());
+    loop {
+        let (number, message) = tokio::select! {
+            biased;
+            Ok(()) = managers.changed() => (0, To::Member(membership(member))),
+            changed = carried.changed() => {
+                changed.map_err(io::Error::other)?;
+                let carried = carried.borrow_and_update().clone();
+                (0, To::Carried(carried.as_deref().cloned().unwrap_or_default()))
+            }
+            Some(answer) = asked.join_next() => answer.map_err(io::Error::other)?,
+            Some(counts) = counts.recv() => {
+                counting.push_back(counts);
+                (0, To::Count(CountCalls {}))
+            }
+            said = link.next() => {
+                let FromProxy { number, message } = said?;
+                match message.ok_or(io::ErrorKind::InvalidData)? {
+                    From::Unopened(said) => {
+                        let ports = said.ports.into_iter();
+                        let ports = ports.map(|it| (HostPort::from_number(it.port), it.reason));
+                        unopened.send_replace(ports.collect());
                     }
-                    continue;
+                    // One answer to each question, in their order.
+                    From::Counted(counted) => {
+                        let counts: Counts = counting.pop_front().ok_or(io::ErrorKind::InvalidData)?;
+                        let _ = counts.send(counted.calls); // who asked may have left
+                    }
+                    question @ (From::Certify(_) | From::Look(_)) => {
+                        let connected = member.connected.borrow().clone();
+                        let is_full = asked.len() >= QUESTIONS;
+                        asked.spawn(async move {
+                            let answer = match is_full {
+                                true => To::Failure("too many ask at once; ask again".into()),
+                                false => answer(connected, question).await,
+                            };
+                            (number, answer)
+                        });
+                    }
                 }
-            };
-            let message = Some(message);
-            link.send(&ToProxy { number, message }).await?;
-        }
+                continue;
+            }
+        };
+        let message = Some(message);
+        link.send(&ToProxy { number, message }).await?;
     }
+}
 
-    fn membership(&mut self) -> Membership {
-        Membership {
-            cluster_id: self.subject.cluster.to_wire(),
-            node_id: self.subject.node.to_wire(),
-            publish_address: self.door.ip().to_string(),
-            calls_port: self.door.port().into(),
-            key_ring: self.managers.borrow_and_update().key_ring,
-        }
+fn membership(member: &Member) -> Membership {
+    let (subject, config) = (member.keep.identity.subject(), &member.node.config);
+    Membership {
+        cluster_id: subject.cluster.to_wire(),
+        node_id: subject.node.to_wire(),
+        publish_address: config.publish_address.to_string(),
+        calls_port: config.calls_port.into(),
+        key_ring: member.told.borrow().key_ring,
     }
 }
 

@@ -61,16 +61,6 @@ impl Config {
     pub fn records(&self) -> PathBuf {
         self.data.join("records")
     }
-
-    /// How far logs were sent on.
-    pub fn sent_logs(&self) -> PathBuf {
-        self.data.join("sent-logs")
-    }
-
-    /// The image blobs.
-    pub fn images(&self) -> PathBuf {
-        self.data.join("images")
-    }
 }
 
 #[cfg(test)]

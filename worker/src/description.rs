@@ -2,7 +2,6 @@
 
 use bulkhead_launcher::message::{NodeFacts, Offer, Resource};
 use bulkhead_proto::wire;
-use nix::sys::utsname::uname;
 
 /// The highest command level that this program supports.
 const LEVEL: u32 = 1;
@@ -49,10 +48,8 @@ fn resource(it: &Resource) -> wire::GenericResource {
 
 /// The host's name, the wish for the node's own.
 pub(crate) fn host_name() -> String {
-    uname().map_or_else(
-        |_| String::new(),
-        |names| names.nodename().to_string_lossy().into_owned(),
-    )
+    let names = rustix::system::uname();
+    names.nodename().to_string_lossy().into_owned()
 }
 
 fn features(facts: &NodeFacts) -> Vec<wire::Feature> {
@@ -72,12 +69,8 @@ fn features(facts: &NodeFacts) -> Vec<wire::Feature> {
         feature("tmpfs-noswap", present(facts.tmpfs_noswap)),
         feature("time-namespace", present(facts.time_namespace)),
     ];
-    all.extend(
-        facts
-            .fallbacks
-            .iter()
-            .map(|text| feature("fallback", text.clone())),
-    );
+    let fallbacks = facts.fallbacks.iter().cloned();
+    all.extend(fallbacks.map(|text| feature("fallback", text)));
     all
 }
 

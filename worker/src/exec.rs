@@ -1,14 +1,15 @@
 //! A program beside a task, as the worker holds it: its streams, and how it goes. The launcher runs it.
 
-use crate::agent::start::task_spec;
+use crate::agent::start::{or_default, task_spec};
 use crate::agent::{Assignment, Image, assignment};
 use crate::calls::table::Services;
-use crate::runtime::{Runtime, RuntimeError, Socket, register};
+use crate::runtime::{Runtime, RuntimeError, register};
+use anyhow::Context as _;
 use bulkhead_launcher::connection::Connection;
 use bulkhead_launcher::exec::window_size;
 use bulkhead_launcher::message::{Copy, ExecEvent, ExecSpec, ExitCause, Request, TaskSpec, Window};
+use bulkhead_proto::wire;
 use bulkhead_proto::wire::copy_files::Way;
-use bulkhead_proto::{VolumeId, wire};
 use rustix::termios::tcsetwinsize;
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
@@ -32,45 +33,36 @@ const SILENCE: Duration = Duration::from_millis(500);
 ///
 /// # Errors
 /// What the request lacks, or why its task is none.
-pub(crate) fn asked(request: wire::ExecRequest) -> Result<(Request, Option<OwnedFd>), String> {
-    let lacks = |what: &str| format!("the request has no {what}");
-    let command = request.command.ok_or_else(|| lacks("command"))?;
+pub(crate) fn asked(request: wire::ExecRequest) -> anyhow::Result<(Request, Option<OwnedFd>)> {
+    let command = request.command.context("the request has no command")?;
     let copy = command.copy.and_then(|it| it.way).map(|way| match way {
         Way::Out(path) => Copy::Out { path },
         Way::In(path) => Copy::In { path },
         Way::All(_) => Copy::All,
     });
     if !request.volume_id.is_empty() {
-        let volume = VolumeId::try_from(&request.volume_id[..]).map_err(|error| error.to_string())?;
-        let key = request.volume_key.map(once).transpose();
+        let key = request.volume_key.map(once).transpose()?;
         let request = Request::CopyVolume {
-            volume: assignment::volume(volume),
+            volume: assignment::volume(request.volume_id[..].try_into()?),
             bytes: request.volume_bytes,
-            copy: copy.ok_or_else(|| lacks("way to copy"))?,
+            copy: copy.context("the request has no way to copy")?,
         };
-        return Ok((request, key.map_err(|error| error.to_string())?));
+        return Ok((request, key));
     }
-    let task = request.task.ok_or_else(|| lacks("task"))?;
-    let image = request.image.ok_or_else(|| lacks("image"))?;
-    let assignment = Assignment::try_from(task).map_err(|error| error.to_string())?;
-    let image = Image::try_from(image).map_err(|error| error.to_string())?;
-    let mut program = beside(&assignment, &image)?;
+    let task = request.task.context("the request has no task")?;
+    let image = request.image.context("the request has no image")?;
+    let mut program = beside(&task.try_into()?, &image.try_into()?).map_err(anyhow::Error::msg)?;
     if copy.is_none() {
         program.argv = command.command;
     }
     for entry in command.environment {
-        let (name, value) = entry
-            .split_once('=')
-            .ok_or_else(|| lacks("value for a variable"))?;
+        let parts = entry.split_once('=');
+        let (name, value) = parts.context("the request has no value for a variable")?;
         program.env.retain(|(known, _)| known != name);
         program.env.push((name.to_owned(), value.to_owned()));
     }
-    if !command.user.is_empty() {
-        program.user = command.user;
-    }
-    if !command.working_dir.is_empty() {
-        program.workdir = command.working_dir;
-    }
+    program.user = or_default(command.user, program.user);
+    program.workdir = or_default(command.working_dir, program.workdir);
     let spec = ExecSpec {
         program,
         terminal: command.terminal.as_ref().map(window),
@@ -111,7 +103,7 @@ pub(crate) struct Program {
     /// What it writes: its output, and its errors where it has no terminal.
     outputs: Vec<End>,
     /// What is told of it.
-    life: AsyncFd<Socket>,
+    life: AsyncFd<Connection>,
 }
 
 /// Runs a program, or copies files, and returns once that began.
@@ -125,7 +117,7 @@ pub(crate) async fn start(
     let terminal = matches!(&request, Request::Exec(spec) if spec.terminal.is_some());
     let failed = |_| RuntimeError::Closed;
     let (near, far) = Connection::pair().map_err(failed)?;
-    let life = register(Socket(near)).map_err(failed)?;
+    let life = register(near).map_err(failed)?;
     let beside = std::iter::once(far.into()).chain(key).collect();
     runtime.done_with(request, beside).await?;
     let ends = match told(&life).await {
@@ -148,7 +140,7 @@ pub(crate) async fn start(
     Ok((Input { to, terminal }, Program { outputs, life }))
 }
 
-async fn told(life: &AsyncFd<Socket>) -> Option<(ExecEvent, Vec<OwnedFd>)> {
+async fn told(life: &AsyncFd<Connection>) -> Option<(ExecEvent, Vec<OwnedFd>)> {
     let next = life.async_io(Interest::READABLE, |it| it.receive());
     next.await.ok().flatten()
 }
@@ -164,10 +156,8 @@ impl Input {
     /// Writes all of it, or as much as the program wants to read.
     pub(crate) async fn write(&mut self, mut bytes: &[u8]) {
         while let (Some(to), false) = (&self.to, bytes.is_empty()) {
-            match to
-                .async_io(Interest::WRITABLE, |to| Ok(rustix::io::write(to, bytes)?))
-                .await
-            {
+            let written = to.async_io(Interest::WRITABLE, |to| Ok(rustix::io::write(to, bytes)?));
+            match written.await {
                 Ok(written) => bytes = &bytes[written..],
                 Err(_) => self.to = None, // it reads no more
             }
@@ -257,7 +247,7 @@ mod tests {
         let (near, far) = Connection::pair().expect("a pair");
         let running = Program {
             outputs: vec![output, errors],
-            life: register(Socket(near)).expect("a socket"),
+            life: register(near).expect("a socket"),
         };
         // More than a pipe holds; the output stays open, as by a program in the background.
         let program = std::thread::spawn(move || {

@@ -3,11 +3,11 @@
 //! It speaks to the network and has no privilege; whatever needs root is a request to `bulkhead-launcher`
 //! ([`bulkhead_launcher::message`]). What decides is pure ([`agent::plan`], [`task`]); the rest carries it out.
 //!
-//! [`proxy`] and [`calls`] are another program, `bulkhead-proxy`, which has the tasks' keys and not the node's; [`carrier`] tells it what to do.
+//! [`proxy`] and [`calls`] are another program, `bulkhead-proxy`, which has the tasks' keys and not the node's; `carrier` tells it what to do.
 
 pub mod agent;
 pub mod calls;
-pub mod carrier;
+mod carrier;
 pub mod config;
 mod description;
 mod exec;
@@ -28,12 +28,18 @@ pub mod session;
 mod task;
 mod upkeep;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
 /// An error with its causes, for the log.
 pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
+
+/// Locks a mutex. Every value under one here is whole after each change, so a panic elsewhere does not spoil it.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Wakes those who watch a value, where it is another one.

@@ -1,5 +1,6 @@
 //! The socket between worker and proxy: protobuf messages, each with its length before it.
 
+use crate::runtime::stream;
 use bulkhead_proto::wire::from_proxy::Message as FromProxy;
 use bulkhead_proto::wire::to_proxy::Message as ToProxy;
 use bytes::Bytes;
@@ -22,15 +23,9 @@ pub(crate) struct Link<S, R>(Framed<UnixStream, LengthDelimitedCodec>, PhantomDa
 impl<S: Message, R: Message + Default> Link<S, R> {
     /// Takes over one end of a pair of sockets.
     pub(crate) fn new(socket: OwnedFd) -> io::Result<Self> {
-        let socket = std::os::unix::net::UnixStream::from(socket);
-        socket.set_nonblocking(true)?;
-        let codec = LengthDelimitedCodec::builder()
-            .max_frame_length(LENGTH)
-            .new_codec();
-        Ok(Self(
-            Framed::new(UnixStream::from_std(socket)?, codec),
-            PhantomData,
-        ))
+        let mut codec = LengthDelimitedCodec::new();
+        codec.set_max_frame_length(LENGTH);
+        Ok(Self(Framed::new(stream(socket)?, codec), PhantomData))
     }
 
     /// Sends a message whole.

@@ -1,13 +1,14 @@
 //! The local socket: how an operator on this machine asks the program for its state, and tells it to join or leave.
 
-use crate::session::Connected;
+use crate::member::Member;
+use bulkhead_identity::local;
 use bulkhead_identity::one_message::OneMessage;
 use bulkhead_identity::process::Program;
-use bulkhead_identity::{Identity, local};
 use bulkhead_proto::refusal::refuse;
 use bulkhead_proto::{Code, limits, wire};
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -23,20 +24,10 @@ const STEPS: usize = 16;
 pub(crate) enum Standing {
     /// In no cluster.
     Uninitialised,
-    /// Being admitted.
-    Joining {
-        /// How far it came.
-        detail: String,
-    },
+    /// Being admitted, and how far it came.
+    Joining(String),
     /// In a cluster.
-    Member {
-        /// As whom.
-        identity: Identity,
-        /// The node's name.
-        name: String,
-        /// With which manager the session is.
-        connected: watch::Receiver<Option<Connected>>,
-    },
+    Member(Arc<Member>),
 }
 
 /// What the program is told to do.
@@ -56,6 +47,17 @@ pub(crate) enum Command {
         /// The answer.
         answer: oneshot::Sender<Result<wire::LeaveResponse, Status>>,
     },
+}
+
+impl Command {
+    /// Answers that it is not done, and why. Whoever asked may have left.
+    pub(crate) async fn refuse(self, code: Code, message: &str, hint: &str) {
+        let refusal = refuse(code, tonic::Code::FailedPrecondition, message, hint);
+        match self {
+            Command::Join { steps, .. } => drop(steps.send(Err(refusal)).await),
+            Command::Leave { answer, .. } => drop(answer.send(Err(refusal))),
+        }
+    }
 }
 
 /// The checklist of a join, or the refusal of one.
@@ -186,13 +188,9 @@ fn status(standing: &Standing) -> wire::LocalStatus {
             wire::Phase::Uninitialised,
             "waits for `bulkhead cluster join --ticket-file FILE ADDRESS`",
         ),
-        Standing::Joining { detail } => outside(wire::Phase::Joining, detail),
-        Standing::Member {
-            identity,
-            name,
-            connected,
-        } => {
-            let connected = connected.borrow();
+        Standing::Joining(detail) => outside(wire::Phase::Joining, detail),
+        Standing::Member(member) => {
+            let (identity, connected) = (&member.keep.identity, member.connected.borrow());
             let subject = identity.subject();
             wire::LocalStatus {
                 phase: wire::Phase::Member.into(),
@@ -204,7 +202,7 @@ fn status(standing: &Standing) -> wire::LocalStatus {
                     Some(connected) => format!("has a session with the manager at {}", connected.manager),
                     None => "looks for a manager; its tasks run on".into(),
                 },
-                name: name.clone(),
+                name: member.keep.name.clone(),
                 certificate_not_after: identity.current().certificate.not_after_ms(),
                 ..Default::default()
             }
@@ -222,8 +220,7 @@ pub(crate) async fn forward(
     while let Some(step) = from.recv().await {
         tracing::info!(step = step.step, state = ?step.state(), detail = step.detail, "joining");
         if step.state() == wire::StepState::Waiting {
-            let detail = format!("waits {}", step.detail);
-            standing.send_replace(Standing::Joining { detail });
+            standing.send_replace(Standing::Joining(format!("waits {}", step.detail)));
         }
         if let Some(to) = &to {
             // Whoever asked may have left; the join goes on.

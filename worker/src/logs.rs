@@ -28,29 +28,6 @@ pub(crate) enum LogError {
     Io(#[from] io::Error),
 }
 
-/// One line without its end. Bytes are the task's own: who shows them to a person cleans them.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Line {
-    /// When its first byte was read from the task, in milliseconds since 1970.
-    pub at_ms: i64,
-    /// Whether it is from standard error.
-    pub stderr: bool,
-    /// The bytes.
-    pub text: Vec<u8>,
-}
-
-impl Line {
-    /// As it travels.
-    pub(crate) fn into_wire(self, task: TaskId) -> LogLine {
-        LogLine {
-            task_id: task.to_wire(),
-            at: self.at_ms,
-            stderr: self.stderr,
-            text: self.text,
-        }
-    }
-}
-
 /// A task's log as somebody reads it who asked for some lines.
 #[derive(Debug)]
 pub(crate) struct Reading<'a> {
@@ -59,7 +36,7 @@ pub(crate) struct Reading<'a> {
     asked: &'a LogRequest,
     reader: LogReader,
     /// Read, and not taken yet.
-    waiting: VecDeque<Line>,
+    waiting: VecDeque<LogLine>,
     /// Whether all was read that was there: before that nobody knows which lines are the newest.
     is_current: bool,
     has_ended: bool,
@@ -80,7 +57,7 @@ impl<'a> Reading<'a> {
     }
 
     /// The next lines, as many as fit a message; none once the log has ended, or all is taken and nothing is followed.
-    pub(crate) async fn next(&mut self) -> Result<Vec<Line>, LogError> {
+    pub(crate) async fn next(&mut self) -> Result<Vec<LogLine>, LogError> {
         loop {
             if self.is_current && !self.waiting.is_empty() {
                 return Ok(part(&mut self.waiting));
@@ -88,8 +65,9 @@ impl<'a> Reading<'a> {
             if self.has_ended {
                 return Ok(Vec::new());
             }
-            let (step, lines) = self.reader.read_on(self.runtime, self.task).await?;
-            let wanted = lines.into_iter().filter(|it| it.at_ms >= self.asked.since);
+            self.reader.hold(self.runtime, self.task).await?;
+            let (step, lines) = self.reader.read()?;
+            let wanted = lines.into_iter().filter(|it| it.at >= self.asked.since);
             self.waiting.extend(wanted);
             if let (Some(tail), false) = (self.asked.tail, self.is_current) {
                 let tail = usize::try_from(tail).unwrap_or(usize::MAX);
@@ -110,10 +88,10 @@ impl<'a> Reading<'a> {
 }
 
 /// Takes lines that together fit a message.
-fn part(lines: &mut VecDeque<Line>) -> Vec<Line> {
+fn part(lines: &mut VecDeque<LogLine>) -> Vec<LogLine> {
     const LINE_OVERHEAD: usize = 32;
     let mut bytes = 0;
-    let fits = |line: &&Line| {
+    let fits = |line: &&LogLine| {
         bytes += line.text.len() + LINE_OVERHEAD;
         bytes <= limits::CHUNK_BYTES
     };
@@ -150,7 +128,9 @@ impl LogReader {
         self.offset = 0;
         self.decoder = Decoder::default();
         for file in files {
-            let number = number(&file)?;
+            let mut header = [0; HEADER_BYTES];
+            file.read_exact_at(&mut header, 0)?;
+            let number = file_number(&header)?;
             if self.next_number.is_none_or(|next| number >= next) {
                 self.files.push_back((number, file));
             }
@@ -158,10 +138,9 @@ impl LogReader {
         if let (Some(next), Some((number, _))) = (self.next_number, self.files.front())
             && *number > next
         {
-            self.lines.note(format!(
-                "({} log files were overwritten before they were read)",
-                number - next
-            ));
+            let lost = number - next;
+            let note = format!("({lost} log files were overwritten before they were read)");
+            self.lines.note(note);
         }
         Ok(())
     }
@@ -175,18 +154,8 @@ impl LogReader {
         self.open(files.into_iter().map(File::from).collect())
     }
 
-    /// Reads on, in the next file where one is full.
-    pub(crate) async fn read_on(
-        &mut self,
-        runtime: &Runtime,
-        task: TaskId,
-    ) -> Result<(Step, Vec<Line>), LogError> {
-        self.hold(runtime, task).await?;
-        self.read()
-    }
-
     /// Reads on: one budget of bytes, whole lines.
-    pub(crate) fn read(&mut self) -> Result<(Step, Vec<Line>), LogError> {
+    pub(crate) fn read(&mut self) -> Result<(Step, Vec<LogLine>), LogError> {
         let Some((number, file)) = self.files.front() else {
             return Ok((Step::CaughtUp, self.lines.take())); // the next file has not been made yet
         };
@@ -214,8 +183,7 @@ impl LogReader {
                     return Ok((Step::More, self.lines.take()));
                 }
                 Stream::End => {
-                    self.lines.finish();
-                    return Ok((Step::End, self.lines.take()));
+                    return Ok((Step::End, self.unfinished()));
                 }
             }
         }
@@ -223,23 +191,19 @@ impl LogReader {
     }
 
     /// What was begun without a line end, for a reader that does not wait for it.
-    pub(crate) fn unfinished(&mut self) -> Vec<Line> {
-        self.lines.finish();
+    pub(crate) fn unfinished(&mut self) -> Vec<LogLine> {
+        let begun = self.lines.begun.iter_mut().filter_map(Option::take);
+        self.lines.whole.extend(begun);
         self.lines.take()
     }
 }
 
-fn number(file: &File) -> Result<u64, LogError> {
-    let mut header = [0; HEADER_BYTES];
-    file.read_exact_at(&mut header, 0)?;
-    Ok(file_number(&header)?)
-}
-
-/// Makes lines of pieces; the two streams of a task do not mix within a line.
+/// Makes lines of pieces; the two streams of a task do not mix within a line. A line has the time at which its first byte was read from the
+/// task, no line end, and not yet its task's id. Its bytes are the task's own: who shows them to a person cleans them.
 #[derive(Debug, Default)]
 struct Lines {
-    whole: Vec<Line>,
-    begun: [Option<Line>; 2],
+    whole: Vec<LogLine>,
+    begun: [Option<LogLine>; 2],
     last_ms: i64,
 }
 
@@ -249,16 +213,14 @@ impl Lines {
         self.last_ms = at_ms;
         for piece in content.split_inclusive(|byte| *byte == b'\n') {
             let begun = &mut self.begun[usize::from(stderr)];
-            let line = begun.get_or_insert_with(|| Line {
-                at_ms,
+            let line = begun.get_or_insert_with(|| LogLine {
+                at: at_ms,
                 stderr,
-                text: Vec::new(),
+                ..LogLine::default()
             });
-            let (text, ends) = match piece.strip_suffix(b"\n") {
-                Some(text) => (text, true),
-                None => (piece, false),
-            };
-            line.text.extend_from_slice(text);
+            let ends = piece.ends_with(b"\n");
+            line.text
+                .extend_from_slice(piece.strip_suffix(b"\n").unwrap_or(piece));
             // A task that never ends its line must not fill this program's memory.
             if ends || line.text.len() > limits::LOG_LINE_BYTES {
                 self.whole.extend(begun.take());
@@ -267,18 +229,15 @@ impl Lines {
     }
 
     fn note(&mut self, text: String) {
-        self.whole.push(Line {
-            at_ms: self.last_ms,
+        self.whole.push(LogLine {
+            at: self.last_ms,
             stderr: true,
             text: text.into_bytes(),
+            ..LogLine::default()
         });
     }
 
-    fn finish(&mut self) {
-        self.whole.extend(self.begun.iter_mut().filter_map(Option::take));
-    }
-
-    fn take(&mut self) -> Vec<Line> {
+    fn take(&mut self) -> Vec<LogLine> {
         std::mem::take(&mut self.whole)
     }
 }

@@ -35,6 +35,6 @@ fn main() -> ExitCode {
             entropy: Arc::new(SystemEntropy),
             launcher: Launcher::connected(launcher)?,
         };
-        Ok(Box::pin(program::run(machine, config, stop)).await?)
+        Box::pin(program::run(machine, config, stop)).await
     })
 }

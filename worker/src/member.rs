@@ -1,26 +1,26 @@
 //! The program as a member of a cluster: agent, session and what keeps it a member, until one of them ends or the node leaves.
 
-use crate::agent::{Agent, Fetch};
-use crate::config::Config;
+use crate::agent::Agent;
+use crate::agent::shell::DISK;
 use crate::image::BlobStore;
 use crate::keep::Keep;
 use crate::local::{Command, Standing, Steps};
-use crate::program::ProgramError;
+use crate::program::{ENDED, Node};
 use crate::records::Records;
-use crate::runtime::Runtime;
 use crate::session::{Connected, ManagerFetch, Session};
 use crate::{carrier, onward, upkeep};
-use bulkhead_identity::seam::{Clock, Entropy};
-use bulkhead_launcher::message::{Event, TaskState};
+use anyhow::{Context as _, anyhow};
+use bulkhead_identity::seam::random;
+use bulkhead_launcher::message::Event;
 use bulkhead_proto::refusal::refuse;
 use bulkhead_proto::{Code, wire};
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use wire::dispatcher_client::DispatcherClient;
 
@@ -33,215 +33,136 @@ const WITHDRAW: Duration = Duration::from_secs(15);
 /// Messages between session and agent.
 const QUEUE: usize = 16;
 
-/// What a member is made of, beside its keys.
+/// What all parts of a member work with.
 #[derive(Debug)]
-pub(crate) struct Parts {
-    /// The command line.
-    pub(crate) config: Config,
-    /// What it says of itself.
-    pub(crate) description: wire::NodeDescription,
-    /// The launcher.
-    pub(crate) runtime: Runtime,
-    /// What the launcher tells by itself.
-    pub(crate) events: mpsc::Receiver<Event>,
-    /// The machine's clocks.
-    pub(crate) clock: Arc<dyn Clock>,
-    /// The machine's random source.
-    pub(crate) entropy: Arc<dyn Entropy>,
+pub(crate) struct Member {
+    pub(crate) node: Node,
+    /// Its key file.
+    pub(crate) keep: Keep,
+    /// With which manager the session is.
+    pub(crate) connected: watch::Sender<Option<Connected>>,
+    /// What managers told last: where they are, what the cluster trusts, and which key ring it has.
+    pub(crate) told: watch::Sender<wire::Managers>,
 }
 
 /// Runs until the node has left the cluster, or cannot go on. `joined` is the checklist that waits for a first session.
 pub(crate) async fn run(
-    parts: Parts,
+    node: Node,
     keep: Keep,
+    events: mpsc::Receiver<Event>,
     standing: &watch::Sender<Standing>,
     commands: &mut mpsc::Receiver<Command>,
     joined: Option<Steps>,
-) -> Result<(), ProgramError> {
-    let keep = Arc::new(keep);
-    let (connected, _) = watch::channel(None);
-    standing.send_replace(Standing::Member {
-        identity: keep.identity().clone(),
-        name: keep.name(),
-        connected: connected.subscribe(),
+) -> anyhow::Result<()> {
+    let member = Arc::new(Member {
+        told: watch::Sender::new(wire::Managers {
+            managers: keep.managers(),
+            ..Default::default()
+        }),
+        connected: watch::Sender::default(),
+        node,
+        keep,
     });
-    let (runtime, entropy) = (parts.runtime.clone(), parts.entropy.clone());
-    let key_file = parts.config.key_file();
-    let mut running = start(parts, &keep, &connected)?;
-    if let Some(steps) = joined {
-        let node = keep.identity().subject().node.to_wire();
-        running.spawn(first_session(steps, connected.subscribe(), node).map(Ok));
-    }
+    standing.send_replace(Standing::Member(member.clone()));
+    let mut needed = start(&member, events)?;
+    let _joining =
+        joined.map(|steps| AbortOnDropHandle::new(tokio::spawn(first_session(member.clone(), steps))));
     loop {
         let command = tokio::select! {
             biased;
-            ended = running.join_next() => match ended {
-                Some(Ok(Ok(()))) => continue,
-                Some(Ok(Err(error))) => return Err(error),
-                Some(Err(_)) | None => return Err(ProgramError::Ended),
-            },
-            command = commands.recv() => command.ok_or(ProgramError::Ended)?,
+            Some(ended) = needed.join_next() => return ended.context(ENDED)?.and(Err(anyhow!(ENDED))),
+            command = commands.recv() => command.context(ENDED)?,
         };
-        let name = keep.name();
-        match command {
-            Command::Join { steps, .. } => {
-                let refusal = refuse(
-                    Code::AlreadyMember,
-                    tonic::Code::FailedPrecondition,
-                    format!("this worker is the node '{name}' of a cluster"),
-                    "to join another cluster, run `bulkhead cluster leave` on it first",
-                );
-                drop(steps.send(Err(refusal)).await); // whoever asked may have left
+        let name = member.keep.name.clone();
+        let Command::Leave { force, answer } = command else {
+            let message = format!("this worker is the node '{name}' of a cluster");
+            let hint = "to join another cluster, run `bulkhead cluster leave` on it first";
+            command.refuse(Code::AlreadyMember, &message, hint).await;
+            continue;
+        };
+        let withdrawn = async {
+            if !force {
+                is_idle(&member).await?;
             }
-            Command::Leave { force, answer } => {
-                let withdrawn = async {
-                    if !force {
-                        is_idle(&runtime, &name).await?;
-                    }
-                    withdraw(&connected, entropy.as_ref()).await
-                };
-                let told = match withdrawn.await {
-                    Err(refusal) if !force => {
-                        drop(answer.send(Err(refusal)));
-                        continue;
-                    }
-                    told => told.is_ok(),
-                };
-                // First the key: what is left of a membership without one is cleared at the next start.
-                std::fs::remove_file(&key_file).map_err(ProgramError::Forget)?;
-                tracing::info!(target: "audit", told, "this node has left its cluster");
-                drop(answer.send(Ok(wire::LeaveResponse { told, name })));
-                return Ok(());
+            withdraw(&member).await
+        };
+        let told = match withdrawn.await {
+            Err(refusal) if !force => {
+                drop(answer.send(Err(refusal)));
+                continue;
             }
-        }
+            told => told.is_ok(),
+        };
+        // First the key: what is left of a membership without one is cleared at the next start.
+        std::fs::remove_file(member.node.config.key_file()).context("could not remove the key file")?;
+        tracing::info!(target: "audit", told, "this node has left its cluster");
+        drop(answer.send(Ok(wire::LeaveResponse { told, name })));
+        return Ok(());
     }
 }
 
 /// Starts all parts. Each is needed: where one ends, the program does.
-fn start(
-    parts: Parts,
-    keep: &Arc<Keep>,
-    connected: &watch::Sender<Option<Connected>>,
-) -> Result<JoinSet<Result<(), ProgramError>>, ProgramError> {
-    let Parts {
-        config,
-        description,
-        runtime,
-        events,
-        clock,
-        entropy,
-    } = parts;
-    let records = Records::open(&config.records()).map_err(ProgramError::Disk)?;
-    let blobs = BlobStore::open(&config.images(), IMAGE_BYTES).map_err(ProgramError::Disk)?;
+fn start(member: &Arc<Member>, events: mpsc::Receiver<Event>) -> anyhow::Result<JoinSet<anyhow::Result<()>>> {
+    let (node, clock) = (&member.node, member.node.clock.clone());
+    let records = Records::open(&node.config.records()).context(DISK)?;
+    let blobs = BlobStore::open(&node.config.data.join("images"), IMAGE_BYTES).context(DISK)?;
+    let fetch = ManagerFetch::new(member.connected.subscribe());
     let (unopened, ports) = watch::channel(carrier::Unopened::new());
+    let now_ms = move || clock.now_ms();
+    let agent = Agent::new(node.runtime.clone(), blobs, records, fetch, ports, now_ms).context(DISK)?;
     let (count, counts) = mpsc::channel(QUEUE);
-    let wall = clock.clone();
-    let agent = Agent::new(
-        runtime.clone(),
-        blobs,
-        records,
-        ManagerFetch::new(connected.subscribe()),
-        ports,
-        move || i64::try_from(wall.wall_millis()).unwrap_or(i64::MAX),
-    )?;
-    let onward = onward(&config, &runtime, &agent, keep)?;
     let (inputs, from_session) = mpsc::channel(QUEUE);
     let (to_session, outputs) = mpsc::channel(QUEUE);
-    let (told, managers) = watch::channel(wire::Managers {
-        managers: keep.managers(),
-        ..Default::default()
-    });
-    let carrier = carrier::Parts {
-        runtime: runtime.clone(),
-        subject: keep.identity().subject(),
-        door: (config.publish_address, config.calls_port).into(),
-        connected: connected.subscribe(),
-        managers: managers.clone(),
-        carried: agent.carried(),
-        unopened,
-        counts,
-    };
     let session = Session {
-        identity: keep.identity().clone(),
-        description,
-        told,
-        connected: connected.clone(),
-        runtime,
+        identity: member.keep.identity.clone(),
+        description: node.description.clone(),
+        told: member.told.clone(),
+        connected: member.connected.clone(),
+        runtime: node.runtime.clone(),
         count,
-        known: agent.known(),
+        known: agent.known.subscribe(),
         inputs,
         outputs,
-        clock: clock.clone(),
+        clock: node.clock.clone(),
     };
-    let mut seed = [0; 8];
     // Without randomness workers merely begin at the same manager.
-    let _ = entropy.fill(&mut seed);
-    let (keep, lost) = (keep.clone(), connected.subscribe());
+    let seed = random(&*node.entropy).map_or(0, u64::from_le_bytes);
 
-    let upkeep = async move { upkeep::run(&keep, managers, lost, clock.as_ref(), entropy.as_ref()).await };
-    let needed: [BoxFuture<'static, ()>; 3] = [
-        carrier::run(carrier).boxed(),
-        session.run(u64::from_le_bytes(seed)).boxed(),
-        upkeep.boxed(),
-    ];
-    let onward = onward.map(|it| onward::run(it).boxed());
-    let mut running = JoinSet::new();
-    for part in needed.into_iter().chain(onward) {
-        running.spawn(part.map(|()| Err(ProgramError::Ended)));
+    let mut needed = JoinSet::new();
+    // Logs are sent on where this host's administrator wants that.
+    if let Some(place) = node.config.send_logs.clone() {
+        let anchor = onward::authorities(node.config.send_logs_ca.as_deref()).context("--send-logs-ca")?;
+        let sender = onward::Sender::new(place, anchor);
+        needed.spawn(onward::run(member.clone(), sender, agent.logged.subscribe()).map(Ok));
     }
-    running.spawn(async move {
-        agent.run(from_session, to_session, events).await?;
-        Err(ProgramError::Ended)
-    });
-    Ok(running)
-}
-
-/// What sends logs on, where this host's administrator wants that.
-fn onward<F: Fetch, N: Fn() -> i64>(
-    config: &Config,
-    runtime: &Runtime,
-    agent: &Agent<F, N>,
-    keep: &Keep,
-) -> Result<Option<onward::Parts>, ProgramError> {
-    let Some(place) = config.send_logs.clone() else {
-        return Ok(None);
-    };
-    let anchor = onward::authorities(config.send_logs_ca.as_deref()).map_err(ProgramError::Authority)?;
-    Ok(Some(onward::Parts {
-        runtime: runtime.clone(),
-        place,
-        anchor,
-        node: keep.name(),
-        tasks: agent.logged(),
-        sent: config.sent_logs(),
-    }))
+    needed.spawn(carrier::run(member.clone(), agent.carried.subscribe(), unopened, counts).map(Ok));
+    needed.spawn(session.run(seed).map(Ok));
+    needed.spawn(upkeep::run(member.clone()).map(Ok));
+    needed.spawn(agent.run(from_session, to_session, events));
+    Ok(needed)
 }
 
 /// The last step of a join: the first session.
-async fn first_session(steps: Steps, mut connected: watch::Receiver<Option<Connected>>, node: Vec<u8>) {
+async fn first_session(member: Arc<Member>, steps: Steps) {
     let say = async |state: wire::StepState, detail: String, hint: &str| {
         let step = wire::JoinProgress {
             step: "stream".into(),
             state: state.into(),
             detail,
             hint: hint.into(),
-            node_id: node.clone(),
+            node_id: member.keep.identity.subject().node.to_wire(),
             ..Default::default()
         };
         drop(steps.send(Ok(step)).await); // whoever asked may have left
     };
     let waits = "waits for a session with a manager".to_owned();
     say(wire::StepState::Started, waits, "").await;
-    let session = timeout(FIRST_SESSION, connected.wait_for(Option::is_some)).await;
-    let manager = session
-        .ok()
-        .and_then(|it| Some(it.ok()?.as_ref()?.manager.clone()));
-    match manager {
-        Some(manager) => {
+    match timeout(FIRST_SESSION, Connected::wait(member.connected.subscribe())).await {
+        Ok(Connected { manager, .. }) => {
             let detail = format!("session with the manager at {manager}");
             say(wire::StepState::Done, detail, "").await;
         }
-        None => {
+        Err(_elapsed) => {
             let detail = format!("no manager began a session within {} s", FIRST_SESSION.as_secs());
             let hint = "the node is admitted and goes on trying; its log says why it does not succeed";
             say(wire::StepState::Failed, detail, hint).await;
@@ -250,7 +171,7 @@ async fn first_session(steps: Steps, mut connected: watch::Receiver<Option<Conne
 }
 
 /// Asks a manager to remove this node.
-async fn withdraw(connected: &watch::Sender<Option<Connected>>, entropy: &dyn Entropy) -> Result<(), Status> {
+async fn withdraw(member: &Member) -> Result<(), Status> {
     let unheard = || {
         refuse(
             Code::NoQuorum,
@@ -259,35 +180,24 @@ async fn withdraw(connected: &watch::Sender<Option<Connected>>, entropy: &dyn En
             "try again once a manager answers, or leave with --force and remove the node with `bulkhead node rm`",
         )
     };
-    let channel = connected.borrow().as_ref().map(|it| it.channel.clone());
+    let channel = member.connected.borrow().as_ref().map(|it| it.channel.clone());
     let mut client = DispatcherClient::new(channel.ok_or_else(unheard)?);
-    let mut request_id = vec![0; 16];
-    entropy.fill(&mut request_id).map_err(|_| unheard())?;
+    let request_id = random::<16>(&*member.node.entropy).map_err(|_| unheard())?.into();
     let asked = client.withdraw(wire::WithdrawRequest { request_id });
-    match timeout(WITHDRAW, asked).await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => {
-            tracing::warn!(%error, "the cluster was not told that this node leaves");
-            Err(unheard())
-        }
-        Err(_) => Err(unheard()),
-    }
+    let answer = timeout(WITHDRAW, asked).await.map_err(|_| unheard())?;
+    answer.map(drop).map_err(|error| {
+        tracing::warn!(%error, "the cluster was not told that this node leaves");
+        unheard()
+    })
 }
 
 /// Refuses where tasks run on this node.
-async fn is_idle(runtime: &Runtime, name: &str) -> Result<(), Status> {
-    let tasks = runtime.tasks().await.map_err(|error| {
-        refuse(
-            Code::Internal,
-            tonic::Code::Internal,
-            error.to_string(),
-            "see this worker's log",
-        )
-    })?;
-    let running = tasks
-        .iter()
-        .filter(|it| !matches!(it.state, TaskState::Exited(_)));
-    match running.count() {
+async fn is_idle(member: &Member) -> Result<(), Status> {
+    let (name, hint) = (&member.keep.name, "see this worker's log");
+    let tasks = member.node.runtime.tasks().await;
+    let tasks =
+        tasks.map_err(|error| refuse(Code::Internal, tonic::Code::Internal, error.to_string(), hint))?;
+    match tasks.iter().filter(|it| it.is_alive()).count() {
         0 => Ok(()),
         count => Err(refuse(
             Code::InUse,

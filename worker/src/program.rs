@@ -1,16 +1,16 @@
 //! The program: in no cluster until it joins one, then a member, until its launcher or a signal ends it.
 
-use crate::agent::AgentError;
 use crate::config::Config;
 use crate::description::description;
-use crate::keep::{Keep, KeepError};
+use crate::keep::Keep;
 use crate::local::{self, Command, Standing, Steps};
-use crate::member::{self, Parts};
-use crate::runtime::{Launcher, Runtime, RuntimeError};
+use crate::member;
+use crate::runtime::{Launcher, Runtime};
+use anyhow::{Context as _, anyhow};
 use bulkhead_identity::join::{self, Attempts, Enrolment};
 use bulkhead_identity::seam::{Clock, Entropy};
 use bulkhead_identity::ticket::Ticket;
-use bulkhead_launcher::message::{Request, TaskSignal, TaskState, TaskStatus};
+use bulkhead_launcher::message::{Event, Request, TaskSignal};
 use bulkhead_proto::refusal::refuse;
 use bulkhead_proto::{Code, Role, limits, wire};
 use std::io::{self, Read};
@@ -31,42 +31,22 @@ const CLEAR: Duration = Duration::from_secs(30);
 /// Steps of a join on their way to whoever asked.
 const STEPS: usize = 16;
 
-/// Why the program ends.
-#[derive(Debug, thiserror::Error)]
-pub enum ProgramError {
-    /// The launcher's socket.
-    #[error("the launcher's socket cannot be used")]
-    Launcher(#[source] io::Error),
-    /// The launcher says no.
-    #[error(transparent)]
-    Runtime(#[from] RuntimeError),
-    /// The local socket.
-    #[error("the local socket cannot be opened")]
-    Local(#[source] io::Error),
-    /// The local socket broke.
-    #[error("the local socket failed")]
-    Served(#[from] tonic::transport::Error),
-    /// The key file.
-    #[error(transparent)]
-    Keep(#[from] KeepError),
-    /// What an earlier membership left.
-    #[error("could not remove the records of an earlier membership")]
-    Clear(#[source] io::Error),
-    /// The agent.
-    #[error(transparent)]
-    Agent(#[from] AgentError),
-    /// The records or the image blobs cannot be opened.
-    #[error("the worker's records and images")]
-    Disk(#[source] io::Error),
-    /// The authority under which logs are sent on cannot be read.
-    #[error("--send-logs-ca: {0}")]
-    Authority(String),
-    /// The key file cannot be removed.
-    #[error("could not remove the key file")]
-    Forget(#[source] io::Error),
-    /// A part of the program ended that should not.
-    #[error("a part of this program ended unexpectedly; please report it with this log")]
-    Ended,
+/// Why the program ends when a part of it did that should not.
+pub(crate) const ENDED: &str = "a part of this program ended unexpectedly; please report it with this log";
+
+/// What all parts of the program work with, in a cluster or not.
+#[derive(Debug)]
+pub(crate) struct Node {
+    /// The command line.
+    pub(crate) config: Config,
+    /// What it says of itself.
+    pub(crate) description: wire::NodeDescription,
+    /// The launcher.
+    pub(crate) runtime: Runtime,
+    /// The machine's clocks.
+    pub(crate) clock: Arc<dyn Clock>,
+    /// The machine's random source.
+    pub(crate) entropy: Arc<dyn Entropy>,
 }
 
 /// What a worker needs of the machine that it runs on.
@@ -82,27 +62,18 @@ pub struct Machine {
 
 /// Runs until `stop`, until the launcher closes its socket, or until the node has left its cluster; the launcher starts
 /// it again then. Tasks run on under their supervisors.
-pub async fn run(
-    machine: Machine,
-    config: Config,
-    stop: impl Future<Output = ()>,
-) -> Result<(), ProgramError> {
-    let Launcher {
-        runtime,
-        driver,
-        events,
-    } = machine.launcher;
-    let driver = tokio::spawn(driver);
+pub async fn run(machine: Machine, config: Config, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
+    let driver = tokio::spawn(machine.launcher.driver);
     let (standing, watched) = watch::channel(Standing::Uninitialised);
     let (drain, drained) = oneshot::channel::<()>();
     let drained = async { drop(drained.await) };
-    let (server, commands) = local::serve(&config.socket(), watched, drained).map_err(ProgramError::Local)?;
+    let opened = local::serve(&config.socket(), watched, drained);
+    let (server, commands) = opened.context("the local socket cannot be opened")?;
     let mut server = std::pin::pin!(server);
-    let parts = Parts {
+    let node = Node {
         config,
         description: wire::NodeDescription::default(),
-        runtime,
-        events,
+        runtime: machine.launcher.runtime,
         clock: machine.clock,
         entropy: machine.entropy,
     };
@@ -113,17 +84,14 @@ pub async fn run(
             Ok(())
         }
         driven = driver => match driven {
-            Ok(Err(error)) => Err(ProgramError::Launcher(error)),
+            Ok(Err(error)) => Err(error).context("the launcher's socket cannot be used"),
             Ok(Ok(())) | Err(_) => {
                 tracing::info!("the launcher has closed its socket; ending, tasks run on");
                 Ok(())
             }
         },
-        served = &mut server => Err(served.err().map_or_else(
-            || ProgramError::Local(io::ErrorKind::BrokenPipe.into()),
-            ProgramError::Served,
-        )),
-        lived = live(parts, &standing, commands) => lived,
+        served = &mut server => served.context("the local socket failed").and(Err(anyhow!(ENDED))),
+        lived = live(node, machine.launcher.events, &standing, commands) => lived,
     };
     drop(drain);
     // A client that reads no answer is not waited for.
@@ -132,15 +100,16 @@ pub async fn run(
 }
 
 async fn live(
-    mut parts: Parts,
+    mut node: Node,
+    events: mpsc::Receiver<Event>,
     standing: &watch::Sender<Standing>,
     mut commands: mpsc::Receiver<Command>,
-) -> Result<(), ProgramError> {
-    let config = &parts.config;
-    parts.description = description(&parts.runtime.probe().await?);
-    parts.description.calls_port = config.calls_port.into();
+) -> anyhow::Result<()> {
+    let config = &node.config;
+    node.description = description(&node.runtime.probe().await?);
+    node.description.calls_port = config.calls_port.into();
     if !config.publish_address.is_unspecified() {
-        parts.description.publish_address = config.publish_address.to_string();
+        node.description.publish_address = config.publish_address.to_string();
     }
     let (keep, joined) = match Keep::open(&config.key_file())? {
         Some(keep) => {
@@ -149,20 +118,21 @@ async fn live(
             (keep, None)
         }
         None => {
-            clear(config, &parts.runtime).await?;
-            Box::pin(uninitialised(&parts, standing, &mut commands)).await?
+            let cleared = clear(config, &node.runtime).await;
+            cleared.context("could not remove the records of an earlier membership")?;
+            Box::pin(uninitialised(&node, standing, &mut commands)).await?
         }
     };
-    member::run(parts, keep, standing, &mut commands, joined).await
+    member::run(node, keep, events, standing, &mut commands, joined).await
 }
 
 /// In no cluster nothing may run, and what was known of one is void.
-async fn clear(config: &Config, runtime: &Runtime) -> Result<(), ProgramError> {
+async fn clear(config: &Config, runtime: &Runtime) -> anyhow::Result<()> {
     if let Err(error) = runtime.done(Request::EndProxy).await {
         tracing::debug!(%error, "there is no proxy to end"); // as in simulations
     }
     match std::fs::remove_dir_all(config.records()) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(ProgramError::Clear(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
         Ok(()) | Err(_) => {}
     }
     let cleared = timeout(CLEAR, async {
@@ -171,9 +141,10 @@ async fn clear(config: &Config, runtime: &Runtime) -> Result<(), ProgramError> {
             if tasks.is_empty() {
                 return Ok(());
             }
-            for TaskStatus { task, state, .. } in tasks {
+            for status in tasks {
+                let task = status.task.clone();
                 tracing::warn!(task.id = %task, "removing a task that no cluster wants");
-                if let TaskState::Exited(_) = state {
+                if !status.is_alive() {
                     runtime.done(Request::Remove { task }).await?;
                 } else {
                     let signal = TaskSignal::Kill;
@@ -184,89 +155,68 @@ async fn clear(config: &Config, runtime: &Runtime) -> Result<(), ProgramError> {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
-    match cleared.await {
-        Ok(cleared) => cleared,
-        Err(_elapsed) => Err(ProgramError::Clear(io::ErrorKind::TimedOut.into())),
-    }
+    cleared.await?
 }
 
 /// Waits until the node is admitted. The checklist goes on with the first session.
 async fn uninitialised(
-    parts: &Parts,
+    node: &Node,
     standing: &watch::Sender<Standing>,
     commands: &mut mpsc::Receiver<Command>,
-) -> Result<(Keep, Option<Steps>), ProgramError> {
-    let config = &parts.config;
+) -> anyhow::Result<(Keep, Option<Steps>)> {
+    let config = &node.config;
     tracing::info!(socket = %config.socket().display(), "in no cluster; waiting for `bulkhead cluster join` on the local socket");
-    let attempts = Attempts::kept(&config.joining_file(), Role::Worker);
     let joiner = Joiner {
-        parts,
-        attempts: &attempts,
+        node,
+        attempts: Attempts::kept(&config.joining_file(), Role::Worker),
         standing,
     };
     let mut by_itself = std::pin::pin!(joiner.join_by_itself());
     loop {
         standing.send_replace(Standing::Uninitialised);
-        tokio::select! {
+        let command = tokio::select! {
             biased;
-            command = commands.recv() => match command {
-                None => return Err(ProgramError::Ended),
-                Some(Command::Leave { answer, .. }) => drop(answer.send(Err(refuse(
-                    Code::NotMember,
-                    tonic::Code::FailedPrecondition,
-                    "this worker is in no cluster",
-                    "there is nothing to leave",
-                )))),
-                Some(Command::Join { request, steps }) => {
-                    let mut joined = Box::pin(joiner.enrol(request, Some(steps.clone())));
-                    // It may wait for an operator, for days; whoever asks for something else hears so.
-                    let joined = loop {
-                        tokio::select! {
-                            biased;
-                            joined = &mut joined => break joined?,
-                            command = commands.recv() => turn_away(command.ok_or(ProgramError::Ended)?).await,
-                        }
-                    };
-                    if let Some(keep) = joined {
-                        return Ok((keep, Some(steps)));
-                    }
-                }
-            },
+            command = commands.recv() => command.context(ENDED)?,
             keep = &mut by_itself => return Ok((keep?, None)),
+        };
+        let Command::Join { request, steps } = command else {
+            let (message, hint) = ("this worker is in no cluster", "there is nothing to leave");
+            command.refuse(Code::NotMember, message, hint).await;
+            continue;
+        };
+        // It may wait for an operator, for days; whoever asks for something else hears so.
+        let joined = tokio::select! {
+            biased;
+            joined = Box::pin(joiner.enrol(request, Some(steps.clone()))) => joined?,
+            () = turn_away(commands) => return Err(anyhow!(ENDED)),
+        };
+        if let Some(keep) = joined {
+            return Ok((keep, Some(steps)));
         }
     }
 }
 
-/// Says no while a join is under way.
-async fn turn_away(command: Command) {
-    let refusal = refuse(
-        Code::NotReady,
-        tonic::Code::FailedPrecondition,
-        "this worker is entering a cluster now",
-        "wait for it; a wait for approval ends with `bulkhead node approve` or `node reject` at the cluster",
-    );
-    match command {
-        Command::Join { steps, .. } => drop(steps.send(Err(refusal)).await), // whoever asked may have left
-        Command::Leave { answer, .. } => drop(answer.send(Err(refusal))),
+/// Says no to all commands while a join is under way.
+async fn turn_away(commands: &mut mpsc::Receiver<Command>) {
+    let message = "this worker is entering a cluster now";
+    let hint =
+        "wait for it; a wait for approval ends with `bulkhead node approve` or `node reject` at the cluster";
+    while let Some(command) = commands.recv().await {
+        command.refuse(Code::NotReady, message, hint).await;
     }
 }
 
 /// What joins are made from.
-#[derive(Clone, Copy)]
 struct Joiner<'a> {
-    parts: &'a Parts,
-    attempts: &'a Attempts,
+    node: &'a Node,
+    attempts: Attempts,
     standing: &'a watch::Sender<Standing>,
 }
 
 impl Joiner<'_> {
     /// One join. `None` when it failed, which the steps have told.
-    async fn enrol(
-        self,
-        request: wire::JoinRequest,
-        steps: Option<Steps>,
-    ) -> Result<Option<Keep>, ProgramError> {
-        let config = &self.parts.config;
+    async fn enrol(&self, request: wire::JoinRequest, steps: Option<Steps>) -> anyhow::Result<Option<Keep>> {
+        let config = &self.node.config;
         let refused = |code, message: String, hint: &str| {
             tracing::warn!(message, hint, "could not join");
             refuse(code, tonic::Code::FailedPrecondition, message, hint)
@@ -278,9 +228,8 @@ impl Joiner<'_> {
                 "copy it whole, from `bulkhead cluster ticket create --role worker`",
             ),
             Ok(ticket) => {
-                self.standing.send_replace(Standing::Joining {
-                    detail: "is being admitted".into(),
-                });
+                let standing = Standing::Joining("is being admitted".into());
+                self.standing.send_replace(standing);
                 let (to, from) = mpsc::channel(STEPS);
                 // Without a wish it is called after its host, which its description says.
                 let wished = Some(request.name).filter(|name| !name.is_empty());
@@ -289,12 +238,12 @@ impl Joiner<'_> {
                     ticket,
                     addresses: request.addresses,
                     name: wished.or_else(|| config.name.clone()).unwrap_or_default(),
-                    description: self.parts.description.clone(),
+                    description: self.node.description.clone(),
                     listen: String::new(),
                     advertise: String::new(),
                 };
                 let (enrolled, ()) = tokio::join!(
-                    join::enrol(enrolment, self.attempts, self.parts.clock.as_ref(), to),
+                    join::enrol(enrolment, &self.attempts, self.node.clock.as_ref(), to),
                     local::forward(from, steps.clone(), self.standing)
                 );
                 match enrolled {
@@ -316,8 +265,8 @@ impl Joiner<'_> {
 
     /// Goes on with a join that waited for approval when the program ended; then joins with the ticket file of the command
     /// line, over and over; for ever without one.
-    async fn join_by_itself(self) -> Result<Keep, ProgramError> {
-        let config = &self.parts.config;
+    async fn join_by_itself(&self) -> anyhow::Result<Keep> {
+        let config = &self.node.config;
         let mut wait = LOOK;
         loop {
             let request = match (self.attempts.pending(), &config.ticket_file) {

@@ -18,19 +18,26 @@ const SEEN: &str = "seen";
 
 /// Task records on disk.
 #[derive(Debug)]
-pub struct Records(PathBuf);
+pub struct Records {
+    folder: PathBuf,
+    /// How far the managers were.
+    pub(crate) seen: Seen,
+}
 
 impl Records {
     /// Opens or makes the records.
     pub fn open(folder: &Path) -> io::Result<Self> {
         fs::create_dir_all(folder)?;
-        Ok(Records(folder.to_owned()))
+        let seen = fs::read(folder.join(SEEN)).unwrap_or_default();
+        let seen = serde_json::from_slice(&seen).unwrap_or_default();
+        let folder = folder.to_owned();
+        Ok(Records { folder, seen })
     }
 
     /// All tasks. What is damaged is passed over.
     pub fn tasks(&self) -> io::Result<BTreeMap<TaskId, Observed>> {
         let mut found = BTreeMap::new();
-        for entry in fs::read_dir(&self.0)? {
+        for entry in fs::read_dir(&self.folder)? {
             let entry = entry?;
             let Some(task) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
                 continue;
@@ -45,42 +52,32 @@ impl Records {
 
     /// Remembers a task's state.
     pub fn put(&self, task: TaskId, seen: &Observed) -> io::Result<()> {
-        let (name, content) = (task.to_string(), seen.encode_to_vec());
-        match seen.state() {
-            State::Starting => replace(&self.0.join(name), &content),
-            _ => self.write(&name, &content),
-        }
+        let is_urgent = seen.state() == State::Starting;
+        self.write(&task.to_string(), &seen.encode_to_vec(), is_urgent)
     }
 
     /// Forgets a task.
     pub fn remove(&self, task: TaskId) -> io::Result<()> {
-        match fs::remove_file(self.0.join(task.to_string())) {
+        match fs::remove_file(self.folder.join(task.to_string())) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(()) | Err(_) => Ok(()),
         }
     }
 
-    /// How far the managers were.
-    pub fn seen(&self) -> Seen {
-        let read = fs::read(self.0.join(SEEN)).ok();
-        read.and_then(|bytes| serde_json::from_slice(&bytes).ok())
-            .unwrap_or_default()
-    }
-
     /// Remembers how far the managers were.
-    pub fn set_seen(&self, seen: Seen) -> io::Result<()> {
-        let content = serde_json::to_vec(&seen)?;
-        match seen.epoch == self.seen().epoch {
-            true => self.write(SEEN, &content),
-            false => replace(&self.0.join(SEEN), &content),
-        }
+    pub fn set_seen(&mut self, seen: Seen) -> io::Result<()> {
+        let before = std::mem::replace(&mut self.seen, seen);
+        self.write(SEEN, &serde_json::to_vec(&seen)?, seen.epoch != before.epoch)
     }
 
-    /// In place of the file as it was, whole or not at all.
-    fn write(&self, name: &str, content: &[u8]) -> io::Result<()> {
-        let new = self.0.join("new");
+    /// In place of the file as it was, whole or not at all. What is urgent is on the disk when this returns.
+    fn write(&self, name: &str, content: &[u8], is_urgent: bool) -> io::Result<()> {
+        if is_urgent {
+            return replace(&self.folder.join(name), content);
+        }
+        let new = self.folder.join("new");
         fs::write(&new, content)?;
-        fs::rename(new, self.0.join(name))
+        fs::rename(new, self.folder.join(name))
     }
 }
 
@@ -94,8 +91,8 @@ mod tests {
         let folder = tempfile::tempdir().expect("folder");
         let (one, two) = (TaskId::from_bytes([1; 16]), TaskId::from_bytes([2; 16]));
         let seen = Seen { epoch: 2, index: 9 };
-        let records = Records::open(folder.path()).expect("open");
-        assert_eq!(records.seen(), Seen::default());
+        let mut records = Records::open(folder.path()).expect("open");
+        assert_eq!(records.seen, Seen::default());
         records.put(one, &assigned(5)).expect("put");
         records.put(two, &assigned(6)).expect("put");
         records.remove(two).expect("remove");
@@ -106,7 +103,7 @@ mod tests {
             records.tasks().expect("tasks"),
             BTreeMap::from([(one, assigned(5))])
         );
-        assert_eq!(records.seen(), seen);
+        assert_eq!(records.seen, seen);
     }
 
     #[test]

@@ -3,22 +3,21 @@
 //! One task owns the socket; [`Runtime`] is a handle to it. Replies may come in any order, so a kill does not wait
 //! for an unpack.
 
+use crate::lock;
 use bulkhead_launcher::connection::Connection;
 use bulkhead_launcher::message::{
     Envelope, Event, FromLauncher, LayerRecord, NodeFacts, Profile, Refusal, RefusedCall, Reply, Request,
-    TaskId, TaskSpec, TaskStatus, UnpackLayer,
+    TaskId, TaskSpec, TaskStatus,
 };
 use futures::future::BoxFuture;
-use rustix::net::AddressFamily;
-use rustix::net::sockopt::socket_domain;
-use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
-use tokio::io::AsyncWriteExt;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::Mutex;
 use tokio::io::unix::AsyncFd;
+use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use zeroize::Zeroizing;
 
 /// Requests without an answer. The launcher unpacks and starts side by side; what is more waits here.
@@ -56,21 +55,6 @@ pub struct Call {
     pub answer: oneshot::Sender<Result<Answer, Refusal>>,
 }
 
-/// What takes the calls of a task, and answers them.
-#[derive(Debug)]
-pub struct CallSockets {
-    /// Takes every TCP connection to somebody else.
-    pub listener: OwnedFd,
-    /// Takes every datagram to somebody else.
-    pub datagrams: OwnedFd,
-    /// Sends datagrams with their headers over IPv4.
-    pub answers: OwnedFd,
-    /// The same over IPv6, where the node has it.
-    pub answers_v6: Option<OwnedFd>,
-    /// Takes connections to the Workload API, where its service asked for that.
-    pub workload_api: Option<OwnedFd>,
-}
-
 /// A reply, and what comes beside it.
 pub type Answer = (Reply, Vec<OwnedFd>);
 
@@ -96,7 +80,7 @@ impl Launcher {
     /// # Errors
     /// Where the socket cannot be waited on.
     pub fn connected(connection: Connection) -> io::Result<Self> {
-        let socket = register(Socket(connection))?;
+        let socket = register(connection)?;
         Ok(Self::within(|calls, events| drive(socket, calls, events)))
     }
 
@@ -135,14 +119,6 @@ impl Runtime {
         }
     }
 
-    /// Unpacks a layer from its blob.
-    pub async fn unpack(&self, layer: UnpackLayer, blob: OwnedFd) -> Result<LayerRecord, RuntimeError> {
-        match self.call(Request::UnpackLayer(layer), vec![blob]).await?.0 {
-            Reply::Layer(record) => Ok(record),
-            _ => Err(RuntimeError::Unfitting),
-        }
-    }
-
     /// All unpacked layers.
     pub async fn layers(&self) -> Result<Vec<LayerRecord>, RuntimeError> {
         let mut all: Vec<LayerRecord> = Vec::new();
@@ -166,24 +142,20 @@ impl Runtime {
         values: &[Zeroizing<Vec<u8>>],
     ) -> Result<TaskStatus, RuntimeError> {
         let request = Request::Start(Box::new(spec));
-        let reply = if values.is_empty() {
-            self.call(request, vec![]).await?.0
-        } else {
-            // One buffer, so that the borrowed values need not outlive the hand-over; it wipes itself.
-            let values: Vec<&[u8]> = values.iter().map(|it| &it[..]).collect();
-            let values = Zeroizing::new(values.concat());
-            let (near, far) = std::os::unix::net::UnixStream::pair().map_err(RuntimeError::Secrets)?;
-            near.set_nonblocking(true).map_err(RuntimeError::Secrets)?;
-            let mut near = UnixStream::from_std(near).map_err(RuntimeError::Secrets)?;
-            let hand_over = async move {
-                near.write_all(&values).await // dropping it ends the stream
-            };
-            // The answer decides: a task whose values did not all arrive is refused, and a far end that has read
-            // them may already be closed.
-            let (answer, _handed) = tokio::join!(self.call(request, vec![far.into()]), hand_over);
-            answer?.0
+        let pair = (!values.is_empty()).then(std::os::unix::net::UnixStream::pair);
+        let (near, far) = pair.transpose().map_err(RuntimeError::Secrets)?.unzip();
+        let near = near.map(stream).transpose().map_err(RuntimeError::Secrets)?;
+        let hand_over = async {
+            let mut near = near?; // dropping it ends the stream
+            for value in values {
+                near.write_all(value).await.ok()?;
+            }
+            Some(())
         };
-        match reply {
+        // The answer decides: a task whose values did not all arrive is refused, and a far end that has read
+        // them may already be closed.
+        let asked = self.call(request, far.into_iter().map(Into::into).collect());
+        match tokio::join!(asked, hand_over).0?.0 {
             Reply::Started(status) => Ok(status),
             _ => Err(RuntimeError::Unfitting),
         }
@@ -194,14 +166,10 @@ impl Runtime {
         self.done_with(request, vec![]).await
     }
 
-    /// The same, with what goes beside the request.
-    pub(crate) async fn done_with(
-        &self,
-        request: Request,
-        descriptors: Vec<OwnedFd>,
-    ) -> Result<(), RuntimeError> {
-        match self.call(request, descriptors).await?.0 {
-            Reply::Done => Ok(()),
+    /// The same, with descriptors beside the request. The record of a layer that was unpacked tells a worker nothing new.
+    pub(crate) async fn done_with(&self, request: Request, beside: Vec<OwnedFd>) -> Result<(), RuntimeError> {
+        match self.call(request, beside).await?.0 {
+            Reply::Done | Reply::Layer(_) => Ok(()),
             _ => Err(RuntimeError::Unfitting),
         }
     }
@@ -224,26 +192,18 @@ impl Runtime {
         }
     }
 
-    /// What takes a task's calls.
-    pub async fn calls(&self, task: TaskId) -> Result<CallSockets, RuntimeError> {
-        let (Reply::Sockets, sockets) = self.call(Request::Calls { task }, vec![]).await? else {
-            return Err(RuntimeError::Unfitting);
-        };
-        let mut sockets = sockets.into_iter();
-        let (Some(listener), Some(datagrams), Some(answers)) =
-            (sockets.next(), sockets.next(), sockets.next())
-        else {
-            return Err(RuntimeError::Unfitting);
-        };
-        let is_unix = |it: &OwnedFd| socket_domain(it) == Ok(AddressFamily::UNIX);
-        let (workload_api, answers_v6): (Vec<_>, Vec<_>) = sockets.partition(is_unix);
-        Ok(CallSockets {
-            listener,
-            datagrams,
-            answers,
-            answers_v6: answers_v6.into_iter().next(),
-            workload_api: workload_api.into_iter().next(),
-        })
+    /// One such socket.
+    pub(crate) async fn socket(&self, task: bulkhead_proto::TaskId, datagrams: bool) -> io::Result<OwnedFd> {
+        let asked = self.sockets(launched(task), 1, datagrams).await;
+        Ok(asked.map_err(io::Error::other)?.remove(0))
+    }
+
+    /// The sockets that take a task's calls, in the order that [`Request::Calls`] describes.
+    pub async fn calls(&self, task: TaskId) -> Result<Vec<OwnedFd>, RuntimeError> {
+        match self.call(Request::Calls { task }, vec![]).await? {
+            (Reply::Sockets, sockets) => Ok(sockets),
+            _ => Err(RuntimeError::Unfitting),
+        }
     }
 
     /// What the task called since it began, though nobody answers there.
@@ -309,83 +269,65 @@ impl Runtime {
 /// Moves messages. Ends without error when the launcher or every handle is gone; requests still unanswered then
 /// fail with [`RuntimeError::Closed`].
 async fn drive(
-    socket: AsyncFd<Socket>,
+    socket: AsyncFd<Connection>,
     mut calls: mpsc::Receiver<Call>,
     events: mpsc::Sender<Event>,
 ) -> io::Result<()> {
-    let mut unanswered = BTreeMap::new();
-    let mut outgoing: Option<(Envelope, Vec<OwnedFd>)> = None;
-    let mut next = 0u64;
-    loop {
-        // Each branch is cancel-safe: readiness is kept, and a call leaves its queue only when it is taken.
-        tokio::select! {
-            biased;
-            ready = socket.readable() => {
-                let received = ready?.try_io(|socket| socket.get_ref().receive::<FromLauncher>());
-                match received {
-                    Err(_would_block) => {}
-                    Ok(message) => match message? {
-                        None => return Ok(()),
-                        Some((message, descriptors)) => deliver(message, descriptors, &mut unanswered, &events),
-                    },
-                }
-            }
-            ready = socket.writable(), if outgoing.is_some() => {
-                let mut ready = ready?;
-                let Some((envelope, descriptors)) = &outgoing else { continue };
-                let beside: Vec<_> = descriptors.iter().map(AsFd::as_fd).collect();
-                match ready.try_io(|socket| socket.get_ref().0.send(envelope, &beside)) {
-                    Err(_would_block) => {}
-                    Ok(Ok(())) => outgoing = None,
-                    // Over its limit: nothing was sent, and only this request is at fault.
-                    Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => {
-                        refuse(&mut unanswered, envelope.id);
-                        outgoing = None;
-                    }
-                    Ok(Err(error)) => return Err(error),
-                }
-            }
-            call = calls.recv(), if outgoing.is_none() && unanswered.len() < UNANSWERED => {
-                let Some(call) = call else { return Ok(()) };
-                next += 1;
-                unanswered.insert(next, call.answer);
-                outgoing = Some((Envelope { id: next, request: call.request }, call.descriptors));
+    let room = Semaphore::new(UNANSWERED);
+    let unanswered = Mutex::new(BTreeMap::<u64, oneshot::Sender<_>>::new());
+    let answer = |id: u64, result: Result<Answer, Refusal>| match lock(&unanswered).remove(&id) {
+        Some(asker) => {
+            room.add_permits(1);
+            drop(asker.send(result)); // who asked may have given up meanwhile; the descriptors close then
+        }
+        None => tracing::warn!(id, "the launcher answered a request that was not made"),
+    };
+    let receiving = async {
+        while let Some((message, descriptors)) =
+            socket.async_io(Interest::READABLE, Connection::receive).await?
+        {
+            match message {
+                FromLauncher::Reply { id, result } => answer(id, result.map(|reply| (reply, descriptors))),
+                FromLauncher::Event(event) => events.try_send(event).unwrap_or_else(|_| {
+                    tracing::warn!("an event of the launcher found no room; the next listing tells the same");
+                }),
             }
         }
+        Ok(())
+    };
+    let sending = async {
+        for id in 1.. {
+            room.acquire().await.map_err(io::Error::other)?.forget();
+            let Some(call) = calls.recv().await else { break };
+            lock(&unanswered).insert(id, call.answer);
+            let request = call.request;
+            let envelope = Envelope { id, request };
+            let beside: Vec<_> = call.descriptors.iter().map(AsFd::as_fd).collect();
+            let sent = socket.async_io(Interest::WRITABLE, |it| it.send(&envelope, &beside));
+            match sent.await {
+                // Over its limit: nothing was sent, and only this request is at fault.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                    let why =
+                        "the request is larger than the launcher takes; shorten arguments and environment";
+                    answer(id, Err(Refusal::invalid(why)));
+                }
+                sent => sent?,
+            }
+        }
+        Ok(())
+    };
+    tokio::select! {
+        biased;
+        ended = receiving => ended,
+        ended = sending => ended,
     }
 }
 
-type Unanswered = BTreeMap<u64, oneshot::Sender<Result<Answer, Refusal>>>;
-
-fn deliver(
-    message: FromLauncher,
-    descriptors: Vec<OwnedFd>,
-    unanswered: &mut Unanswered,
-    events: &mpsc::Sender<Event>,
-) {
-    match message {
-        FromLauncher::Reply { id, result } => match unanswered.remove(&id) {
-            // Who asked may have given up meanwhile; the descriptors close then.
-            Some(answer) => drop(answer.send(result.map(|reply| (reply, descriptors)))),
-            None => tracing::warn!(id, "the launcher answered a request that was not made"),
-        },
-        FromLauncher::Event(event) => {
-            if events.try_send(event).is_err() {
-                tracing::warn!("an event of the launcher found no room; the next listing tells the same");
-            }
-        }
-    }
-}
-
-fn refuse(unanswered: &mut Unanswered, id: u64) {
-    if let Some(answer) = unanswered.remove(&id) {
-        let code = bulkhead_launcher::message::RefusalCode::Invalid;
-        let refusal = Refusal::new(
-            code,
-            "the request is larger than the launcher takes; shorten arguments and environment",
-        );
-        drop(answer.send(Err(refusal))); // who asked may have given up
-    }
+/// One end of a pair of stream sockets, for the async runtime.
+pub(crate) fn stream(socket: impl Into<std::os::unix::net::UnixStream>) -> io::Result<UnixStream> {
+    let socket = socket.into();
+    socket.set_nonblocking(true)?;
+    UnixStream::from_std(socket)
 }
 
 #[allow(
@@ -394,23 +336,6 @@ fn refuse(unanswered: &mut Unanswered, id: u64) {
 )]
 pub(crate) fn register<T: AsRawFd>(descriptor: T) -> io::Result<AsyncFd<T>> {
     AsyncFd::new(descriptor)
-}
-
-/// Gives tokio the descriptor number that it registers.
-#[derive(Debug)]
-pub(crate) struct Socket(pub(crate) Connection);
-
-impl Socket {
-    /// Receives one message, if one is there.
-    pub(crate) fn receive<T: DeserializeOwned>(&self) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
-        self.0.receive()
-    }
-}
-
-impl AsRawFd for Socket {
-    fn as_raw_fd(&self) -> RawFd {
-        self.0.as_fd().as_raw_fd()
-    }
 }
 
 #[cfg(test)]

@@ -7,26 +7,27 @@ use zeroize::Zeroizing;
 
 /// Secret values by id. Cannot be printed and cannot be copied.
 #[derive(Default)]
-pub struct Secrets(BTreeMap<SecretId, Zeroizing<Vec<u8>>>);
+pub(crate) struct Secrets(BTreeMap<SecretId, Zeroizing<Vec<u8>>>);
 
 impl Secrets {
     /// Takes a value in, in place of an older one.
-    pub fn put(&mut self, id: SecretId, value: Zeroizing<Vec<u8>>) {
+    pub(crate) fn put(&mut self, id: SecretId, value: Zeroizing<Vec<u8>>) {
         self.0.insert(id, value);
     }
 
     /// The value, to be handed to a task and nowhere else.
-    pub fn get(&self, id: SecretId) -> Option<&[u8]> {
+    pub(crate) fn get(&self, id: SecretId) -> Option<&[u8]> {
         self.0.get(&id).map(|value| value.as_slice())
     }
 
     /// Which are held.
+    #[cfg(test)]
     pub fn ids(&self) -> impl Iterator<Item = SecretId> {
         self.0.keys().copied()
     }
 
     /// Wipes all but these.
-    pub fn keep_only(&mut self, needed: &BTreeSet<SecretId>) {
+    pub(crate) fn keep_only(&mut self, needed: &BTreeSet<SecretId>) {
         self.0.retain(|id, _| needed.contains(id));
     }
 }

@@ -2,14 +2,16 @@
 //! ends. Where no manager takes it any more, since its certificate ended or its root was rotated away while it was off, it comes back by its key.
 
 use crate::chain;
-use crate::keep::{Keep, KeepError};
+use crate::keep::Keep;
+use crate::member::Member;
 use crate::session::Connected;
 use bulkhead_identity::acquaintance::{Acquaintance, Believed};
 use bulkhead_identity::comeback::{ComebackError, come_back};
 use bulkhead_identity::follow::{self, Due, Renewal, Told};
-use bulkhead_identity::seam::{Clock, Entropy};
+use bulkhead_identity::seam::random;
 use bulkhead_identity::{Identity, renewal};
 use bulkhead_proto::wire::Managers;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -25,15 +27,6 @@ const ATTEMPT: Duration = Duration::from_secs(15);
 /// Between attempts: a rotation of the root waits for this node.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// Why there is no new certificate.
-#[derive(Debug, thiserror::Error)]
-enum RenewError {
-    #[error(transparent)]
-    Asked(#[from] ComebackError),
-    #[error(transparent)]
-    Keep(#[from] KeepError),
-}
-
 /// What this node has to do next about what managers told it.
 pub(crate) fn due(identity: &Identity, told: &Managers) -> Option<Due> {
     let told = Told {
@@ -45,18 +38,9 @@ pub(crate) fn due(identity: &Identity, told: &Managers) -> Option<Due> {
 }
 
 /// Does all of it, for as long as the program runs.
-pub(crate) async fn run(
-    keep: &Keep,
-    told: watch::Receiver<Managers>,
-    connected: watch::Receiver<Option<Connected>>,
-    clock: &dyn Clock,
-    entropy: &dyn Entropy,
-) {
-    tokio::join!(
-        follow(keep, told.clone()),
-        renew(keep, told, connected.clone(), clock, entropy),
-        come_back_when_alone(keep, connected, entropy),
-    );
+pub(crate) async fn run(member: Arc<Member>) {
+    let following = follow(&member.keep, member.told.subscribe());
+    tokio::join!(following, renew(&member), come_back_when_alone(&member));
 }
 
 /// Keeps what managers tell.
@@ -64,7 +48,7 @@ async fn follow(keep: &Keep, mut told: watch::Receiver<Managers>) {
     loop {
         let now = told.borrow_and_update().clone();
         if let Err(error) = keep.follow(&now) {
-            tracing::error!(error = %chain(&error), "what managers told could not be kept");
+            tracing::error!(error = %chain(&*error), "what managers told could not be kept");
             sleep(RETRY).await;
         } else if told.changed().await.is_err() {
             return;
@@ -73,18 +57,12 @@ async fn follow(keep: &Keep, mut told: watch::Receiver<Managers>) {
 }
 
 /// Renews the certificate whenever that is due.
-async fn renew(
-    keep: &Keep,
-    mut told: watch::Receiver<Managers>,
-    mut connected: watch::Receiver<Option<Connected>>,
-    clock: &dyn Clock,
-    entropy: &dyn Entropy,
-) {
+async fn renew(member: &Member) {
     loop {
-        until_due(keep.identity(), &mut told, clock, random(entropy)).await;
+        until_due(member).await;
         let mut renewal = None;
-        while let Err(error) = attempt(&mut renewal, keep, &mut connected, entropy).await {
-            tracing::warn!(error = %chain(&error), "the certificate could not be renewed; will be tried again");
+        while let Err(error) = attempt(&mut renewal, member).await {
+            tracing::warn!(error = %chain(&*error), "the certificate could not be renewed; will be tried again");
             sleep(RETRY).await;
         }
         tracing::info!(target: "audit", "this node has a new certificate");
@@ -92,19 +70,16 @@ async fn renew(
 }
 
 /// Waits until the certificate has had most of its life, or another root signs than the one that issued it.
-async fn until_due(
-    identity: &Identity,
-    told: &mut watch::Receiver<Managers>,
-    clock: &dyn Clock,
-    jitter: u64,
-) {
-    let mut changed = identity.changed();
+async fn until_due(member: &Member) {
+    // Spreads renewals; without randomness they merely come at the same time.
+    let jitter = random(&*member.node.entropy).map_or(0, u64::from_le_bytes);
+    let identity = &member.keep.identity;
+    let (mut told, mut changed) = (member.told.subscribe(), identity.changed());
     loop {
         let current = identity.current();
         let certificate = &current.certificate;
         let at = renewal::due_at(certificate.not_before_ms(), certificate.not_after_ms(), jitter);
-        let now = i64::try_from(clock.wall_millis()).unwrap_or(i64::MAX);
-        let left = u64::try_from(at.saturating_sub(now)).unwrap_or(0);
+        let left = u64::try_from(at.saturating_sub(member.node.clock.now_ms())).unwrap_or(0);
         // Roots that this node does not trust yet are waited for.
         if left == 0 || due(identity, &told.borrow_and_update()) == Some(Due::Renew) {
             return;
@@ -118,44 +93,24 @@ async fn until_due(
 }
 
 /// All attempts have the key in common.
-async fn attempt(
-    renewal: &mut Option<Renewal>,
-    keep: &Keep,
-    connected: &mut watch::Receiver<Option<Connected>>,
-    entropy: &dyn Entropy,
-) -> Result<(), RenewError> {
+async fn attempt(renewal: &mut Option<Renewal>, member: &Member) -> anyhow::Result<()> {
     let renewal = match renewal {
         Some(begun) => begun,
-        None => renewal.insert(Renewal::new(entropy)?),
+        None => renewal.insert(Renewal::new(&*member.node.entropy)?),
     };
     let asked = async {
-        let session = connected.wait_for(Option::is_some).await.ok();
-        let channel = session.and_then(|it| Some(it.as_ref()?.channel.clone()));
-        let channel = channel.ok_or(ComebackError::Late)?;
+        let session = Connected::wait(member.connected.subscribe()).await;
         // Not while there is no session: then it is coming back by its key that helps.
-        let turn = keep.turn().await;
-        Ok::<_, ComebackError>((turn, renewal.ask(channel).await?))
+        let turn = member.keep.turn.lock().await;
+        (turn, renewal.ask(session.channel).await)
     };
-    let asked = timeout(ATTEMPT, asked).await;
-    let (_turn, credentials) = asked.map_err(|_| ComebackError::Late)??;
-    Ok(keep.renew(credentials)?)
-}
-
-/// Spreads renewals; without randomness they merely come at the same time.
-fn random(entropy: &dyn Entropy) -> u64 {
-    let mut bytes = [0; 8];
-    match entropy.fill(&mut bytes) {
-        Ok(()) => u64::from_le_bytes(bytes),
-        Err(_) => 0,
-    }
+    let (_turn, credentials) = timeout(ATTEMPT, asked).await.map_err(|_| ComebackError::Late)?;
+    member.keep.renew(credentials?)
 }
 
 /// Comes back by the key after a while without a session.
-async fn come_back_when_alone(
-    keep: &Keep,
-    mut connected: watch::Receiver<Option<Connected>>,
-    entropy: &dyn Entropy,
-) {
+async fn come_back_when_alone(member: &Member) {
+    let mut connected = member.connected.subscribe();
     let acquaintance = Acquaintance::default();
     loop {
         let mut served = false;
@@ -166,25 +121,20 @@ async fn come_back_when_alone(
             }
             session.is_none()
         };
-        let _ = connected.wait_for(is_over).await; // the next line hears of the program's end
-        let heard = timeout(ALONE, connected.wait_for(Option::is_some)).await;
-        match heard.map(|it| it.is_ok()) {
-            Ok(true) => {}
-            Ok(false) => return,
-            Err(_elapsed) => {
-                if by_key(keep, &acquaintance, entropy).await {
-                    sleep(AGAIN).await;
-                }
-            }
+        let _ = connected.wait_for(is_over).await; // the member has the other end
+        let is_alone = timeout(ALONE, Connected::wait(connected.clone())).await.is_err();
+        if is_alone && by_key(member, &acquaintance).await {
+            sleep(AGAIN).await;
         }
     }
 }
 
 /// Asks every manager to take this node back. Whether one decided: it is back, or one of them said no.
-async fn by_key(keep: &Keep, acquaintance: &Acquaintance, entropy: &dyn Entropy) -> bool {
+async fn by_key(member: &Member, acquaintance: &Acquaintance) -> bool {
+    let (keep, entropy) = (&member.keep, &*member.node.entropy);
     let mut is_decided = false;
-    let _turn = keep.turn().await;
-    let current = keep.identity().current();
+    let _turn = keep.turn.lock().await;
+    let current = keep.identity.current();
     let believed = acquaintance.believed(&current, &keep.managers()).await;
     let Believed { managers, expect } = believed.unwrap_or_else(|_| Believed::nobody()); // the session says why
     for manager in managers {
@@ -194,7 +144,7 @@ async fn by_key(keep: &Keep, acquaintance: &Acquaintance, entropy: &dyn Entropy)
                     tracing::info!(target: "audit", "this node came back by its committed key");
                     return true;
                 }
-                Err(error) => tracing::error!(error = %chain(&error), "new credentials could not be kept"),
+                Err(error) => tracing::error!(error = %chain(&*error), "new credentials could not be kept"),
             },
             Err(error) => {
                 is_decided |= !error.is_undecided();
@@ -263,7 +213,7 @@ mod tests {
         let keep = Keep::open(&path).expect("ours").expect("there");
         let (tell, told) = watch::channel(Managers::default());
         let roots = vec![old.root_der().to_vec(), new.root_der().to_vec()];
-        let mut changed = keep.identity().changed();
+        let mut changed = keep.identity.changed();
 
         std::fs::rename(&there, &gone).expect("its own");
         tell.send_replace(Managers {
@@ -277,13 +227,13 @@ mod tests {
             () = &mut followed => panic!("it ended"),
             () = tokio::task::yield_now() => {} // it has tried
         }
-        assert_eq!(keep.identity().current().bundle.roots().len(), 1);
+        assert_eq!(keep.identity.current().bundle.roots().len(), 1);
         std::fs::rename(&gone, &there).expect("its own");
         tokio::select! {
             biased;
             () = &mut followed => panic!("it ended"),
             changed = timeout(10 * RETRY, changed.changed()) => changed.expect("tried again").expect("it lives"),
         }
-        assert_eq!(keep.identity().current().bundle.ders(), roots);
+        assert_eq!(keep.identity.current().bundle.ders(), roots);
     }
 }

@@ -190,6 +190,6 @@ impl Machine {
             send_logs_ca: None,
         };
         let ran = worker::run(machine, config, std::future::pending()).await;
-        ran.map_err(|error| chain(&error))
+        ran.map_err(|error| format!("{error:#}"))
     }
 }

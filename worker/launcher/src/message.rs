@@ -299,7 +299,8 @@ impl Refusal {
         }
     }
 
-    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+    /// A refusal of a request that breaks a limit or rule.
+    pub fn invalid(message: impl Into<String>) -> Self {
         Refusal::new(RefusalCode::Invalid, message)
     }
 
@@ -660,6 +661,13 @@ pub struct TaskStatus {
     pub started_at_ms: u64,
     /// Where it stands.
     pub state: TaskState,
+}
+
+impl TaskStatus {
+    /// Whether the task starts or runs.
+    pub fn is_alive(&self) -> bool {
+        !matches!(self.state, TaskState::Exited(_))
+    }
 }
 
 /// Where a task stands. Monotone: it only moves down this list.

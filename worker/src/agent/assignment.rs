@@ -2,7 +2,7 @@
 //! bounded lists.
 
 use bulkhead_launcher::message::{Compression, DiffId, FileOwner, SecretFile, VolumeId as LaunchVolume};
-use bulkhead_proto::port::HostPort;
+use bulkhead_proto::ids::ParseIdError;
 use bulkhead_proto::wire::DesiredState;
 use bulkhead_proto::{Digest, ImageId, SecretId, ServiceId, TaskId, VolumeId, limits, wire};
 
@@ -33,8 +33,6 @@ pub struct Assignment {
     pub sites: Vec<(SecretId, u32)>,
     /// The volumes of those mounts of the spec that name one, in their order.
     pub volumes: Vec<Volume>,
-    /// Its published ports.
-    pub ports: Vec<HostPort>,
     /// What else the user asked for; read once, by [`super::start::task_spec`].
     pub spec: wire::ServiceSpec,
 }
@@ -120,13 +118,6 @@ pub struct Layer {
     pub diff: Digest,
 }
 
-impl Layer {
-    /// The layer's name at the launcher.
-    pub fn diff_id(&self) -> DiffId {
-        diff_id(self.diff)
-    }
-}
-
 /// A layer's name at the launcher.
 pub(super) fn diff_id(diff: Digest) -> DiffId {
     DiffId::try_from(diff.to_string()).expect("a digest's text is sha256: and 64 lower-case hex digits")
@@ -155,12 +146,6 @@ fn compression(media_type: &str) -> Result<Compression, Malformed> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("malformed assignment: {0}")]
 pub struct Malformed(pub String);
-
-impl From<bulkhead_proto::ids::ParseIdError> for Malformed {
-    fn from(error: bulkhead_proto::ids::ParseIdError) -> Self {
-        Malformed(error.to_string())
-    }
-}
 
 impl TryFrom<wire::AssignedTask> for Assignment {
     type Error = Malformed;
@@ -200,6 +185,10 @@ impl TryFrom<wire::AssignedTask> for Assignment {
             let id = id(volume)?;
             Ok(Volume { id, sized })
         });
+        let mut ports = spec.ports.iter().flat_map(|it| [it.host, it.target]);
+        if let Some(number) = ports.find(|it| !(1..=u16::MAX.into()).contains(it)) {
+            return Err(Malformed(format!("port {number}")));
+        }
         Ok(Assignment {
             task: id(&task.id)?,
             service: id(&task.service_id)?,
@@ -216,7 +205,6 @@ impl TryFrom<wire::AssignedTask> for Assignment {
             given: secrets.chain(configs).collect::<Result<_, _>>()?,
             sites: sites.collect::<Result<_, Malformed>>()?,
             volumes: volumes.collect::<Result<_, Malformed>>()?,
-            ports: spec.ports.iter().map(ports).collect::<Result<_, _>>()?,
             spec,
         })
     }
@@ -266,26 +254,13 @@ fn desired(number: i32) -> Result<DesiredState, Malformed> {
     }
 }
 
-fn ports(port: &wire::PublishedPort) -> Result<HostPort, Malformed> {
-    let bad = |number: &u32| *number == 0 || *number > u16::MAX.into();
-    match [port.host, port.target].into_iter().find(bad) {
-        Some(number) => Err(Malformed(format!("port {number}"))),
-        None => Ok(port.on_host()),
-    }
-}
-
 fn digest(bytes: &[u8]) -> Result<Digest, Malformed> {
-    let bytes = bytes
-        .try_into()
-        .map_err(|_| Malformed("a digest that is not SHA-256".into()))?;
-    Ok(Digest::from_bytes(bytes))
+    let digest = bytes.try_into().map(Digest::from_bytes);
+    digest.map_err(|_| Malformed("a digest that is not SHA-256".into()))
 }
 
-pub(super) fn id<'a, T>(bytes: &'a [u8]) -> Result<T, Malformed>
-where
-    T: TryFrom<&'a [u8], Error = bulkhead_proto::ids::ParseIdError>,
-{
-    Ok(T::try_from(bytes)?)
+pub(super) fn id<'a, T: TryFrom<&'a [u8], Error = ParseIdError>>(bytes: &'a [u8]) -> Result<T, Malformed> {
+    T::try_from(bytes).map_err(|error| Malformed(error.to_string()))
 }
 
 fn missing(field: &str) -> Malformed {

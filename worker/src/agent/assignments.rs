@@ -4,6 +4,7 @@
 use super::assignment::{Assignment, Image, Layer, Malformed, id};
 use crate::calls::table::{self, Services};
 use crate::secrets::Secrets;
+use bulkhead_launcher::message::TaskId as LaunchId;
 use bulkhead_proto::{ImageId, SecretId, TaskId, VolumeId, limits, wire};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
@@ -52,13 +53,18 @@ pub enum AssignmentError {
 pub struct Assignments {
     tasks: BTreeMap<TaskId, Assignment>,
     images: BTreeMap<ImageId, Image>,
-    secrets: Secrets,
-    /// Volumes that are to go.
-    dropped: BTreeSet<VolumeId>,
-    /// Who calls whom, and the same as it was told.
-    called: (Services, wire::CalledServices),
-    seen: Seen,
-    known: bool,
+    /// The secrets for these tasks.
+    pub(super) secrets: Secrets,
+    /// Volumes of this node that are to be deleted with their content.
+    pub(super) dropped: BTreeSet<VolumeId>,
+    /// Services that tasks here call, or that tasks here are of.
+    pub(super) called: Services,
+    /// The same as managers told it.
+    pub(super) told: wire::CalledServices,
+    /// To be remembered, and told in the next session's first message.
+    pub(super) seen: Seen,
+    /// Whether a complete set has ever come since the program started. Before that nothing may be stopped as unknown.
+    pub(super) known: bool,
     sequence: Option<u64>,
     /// The first parts of an update that does not fit one message.
     part: Option<wire::Assignments>,
@@ -89,10 +95,8 @@ impl Assignments {
         match self.sequence {
             None if !update.complete => return Err(AssignmentError::NotComplete),
             Some(last) if update.sequence != last + 1 => {
-                return Err(AssignmentError::Gap {
-                    expected: last + 1,
-                    got: update.sequence,
-                });
+                let (expected, got) = (last + 1, update.sequence);
+                return Err(AssignmentError::Gap { expected, got });
             }
             None | Some(_) => {}
         }
@@ -121,10 +125,10 @@ impl Assignments {
             self.tasks.clear();
             self.images.clear();
             self.dropped.clear();
-            self.called = Default::default();
+            (self.called, self.told) = Default::default();
         }
         if let Some(called) = update.called {
-            self.called = (table::services(&called), called);
+            (self.called, self.told) = (table::services(&called), called);
         }
         for task in remove {
             self.tasks.remove(&task);
@@ -142,11 +146,6 @@ impl Assignments {
         Ok(())
     }
 
-    /// Whether a complete set has ever come since the program started. Before that nothing may be stopped as unknown.
-    pub fn known(&self) -> bool {
-        self.known
-    }
-
     /// The tasks, in the order of their ids.
     pub fn tasks(&self) -> impl Iterator<Item = &Assignment> {
         self.tasks.values()
@@ -155,6 +154,11 @@ impl Assignments {
     /// One task.
     pub fn task(&self, task: TaskId) -> Option<&Assignment> {
         self.tasks.get(&task)
+    }
+
+    /// One task, by its name at the launcher.
+    pub(super) fn launched(&self, task: &LaunchId) -> Option<&Assignment> {
+        self.task(task.as_str().parse().ok()?)
     }
 
     /// The image of a task.
@@ -176,36 +180,6 @@ impl Assignments {
         self.images.values().flat_map(|image| &image.layers)
     }
 
-    /// The secrets for these tasks.
-    pub fn secrets(&self) -> &Secrets {
-        &self.secrets
-    }
-
-    /// Services that tasks here call, or that tasks here are of.
-    pub fn called(&self) -> &Services {
-        &self.called.0
-    }
-
-    /// The same as managers told it.
-    pub fn told(&self) -> &wire::CalledServices {
-        &self.called.1
-    }
-
-    /// Volumes of this node that are to be deleted with their content.
-    pub fn dropped(&self) -> impl Iterator<Item = VolumeId> {
-        self.dropped.iter().copied()
-    }
-
-    /// Nothing is left of a volume that was to go.
-    pub fn is_gone(&mut self, volume: VolumeId) {
-        self.dropped.remove(&volume);
-    }
-
-    /// To be remembered, and told in the next session's first message.
-    pub fn seen(&self) -> Seen {
-        self.seen
-    }
-
     fn advance(&mut self, got: Seen) -> Result<(), AssignmentError> {
         if got < self.seen {
             return Err(AssignmentError::Stale { seen: self.seen, got });
@@ -217,17 +191,13 @@ impl Assignments {
     /// Does not wait to be told: what no task here needs has no reason to be here. The managers' `forget` list
     /// says the same.
     fn forget_unneeded(&mut self) {
-        let tasks = self.tasks.values();
-        let images: BTreeSet<_> = tasks
-            .flat_map(|task| [Some(task.image), task.files])
-            .flatten()
-            .collect();
+        let images = self.tasks().flat_map(|task| [Some(task.image), task.files]);
+        let images: BTreeSet<_> = images.flatten().collect();
         self.images.retain(|id, _| images.contains(id));
         let live = self
-            .tasks
-            .values()
-            .filter(|task| task.desired < wire::DesiredState::Shutdown);
-        let needed = live.flat_map(super::Assignment::needed).collect();
+            .tasks()
+            .filter(|it| it.desired < wire::DesiredState::Shutdown);
+        let needed = live.flat_map(Assignment::needed).collect();
         self.secrets.keep_only(&needed);
     }
 }
@@ -351,7 +321,7 @@ pub(crate) mod tests {
     #[test]
     fn an_older_manager_is_refused_and_changes_nothing() {
         let mut assignments = with_one_task();
-        let seen = assignments.seen();
+        let seen = assignments.seen;
         for got in [Seen { epoch: 1, index: 5 }, Seen { epoch: 0, index: 99 }] {
             assert_eq!(
                 assignments.welcome(got),
@@ -404,7 +374,7 @@ pub(crate) mod tests {
     fn a_secret_goes_with_the_last_task_that_needs_it() {
         let mut assignments = with_one_task();
         assert_eq!(
-            assignments.secrets().get(SecretId::from_bytes([5; 16])),
+            assignments.secrets.get(SecretId::from_bytes([5; 16])),
             Some(&b"hunter2"[..])
         );
         assert!(!format!("{assignments:?}").contains("hunter2"));
@@ -415,7 +385,7 @@ pub(crate) mod tests {
             ..Default::default()
         };
         assignments.apply(update).expect("stop it");
-        assert_eq!(assignments.secrets().ids().count(), 0);
+        assert_eq!(assignments.secrets.ids().count(), 0);
     }
 
     #[test]
@@ -429,9 +399,7 @@ pub(crate) mod tests {
             ..Default::default()
         };
         assignments.apply(update).expect("a difference");
-        assert_eq!(assignments.dropped().collect::<Vec<_>>(), [volume]);
-        assignments.is_gone(volume);
-        assert_eq!(assignments.dropped().count(), 0);
+        assert_eq!(assignments.dropped, [volume].into());
     }
 
     #[test]
@@ -457,7 +425,7 @@ pub(crate) mod tests {
                 assignments.apply(update),
                 Err(AssignmentError::Malformed(_))
             ));
-            assert!(!assignments.known());
+            assert!(!assignments.known);
         }
     }
 }

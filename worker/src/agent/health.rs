@@ -40,12 +40,8 @@ impl Check {
     /// What the service says, and what it leaves open as the image says it. Nothing where neither names a probe, or the service
     /// wants none.
     pub fn of(spec: &ServiceSpec, image: &ImageConfig) -> Option<Check> {
-        let (none, spec, image) = (
-            HealthCheck::default(),
-            spec.health.as_ref(),
-            image.health.as_ref(),
-        );
-        let (spec, image) = (spec.unwrap_or(&none), image.unwrap_or(&none));
+        let none = HealthCheck::default();
+        let [spec, image] = [&spec.health, &image.health].map(|it| it.as_ref().unwrap_or(&none));
         if spec.none {
             return None;
         }

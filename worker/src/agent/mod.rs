@@ -10,6 +10,6 @@ pub mod start;
 
 pub use assignment::{Assignment, Image, Layer};
 pub use assignments::{AssignmentError, Assignments, Seen};
-pub use plan::{Action, Plan, View, plan};
+pub use plan::{Action, Plan, World, plan};
 pub use reporter::Reporter;
-pub use shell::{Agent, AgentError, Fetch, Input, Known, Output};
+pub use shell::{Agent, Fetch, Input, Known, Output};

@@ -38,24 +38,47 @@ pub enum Action {
 }
 
 /// All that a decision may depend on.
-#[derive(Debug, Clone, Copy)]
-pub struct View<'a> {
+#[derive(Debug, Default)]
+pub struct World {
     /// What the managers want.
-    pub assignments: &'a Assignments,
+    pub assignments: Assignments,
     /// What was last seen of each task.
-    pub observed: &'a BTreeMap<TaskId, Observed>,
+    pub observed: BTreeMap<TaskId, Observed>,
     /// What the launcher has, listed after the newest of `observed`: an older list would make a start look vanished.
-    pub launched: &'a [TaskStatus],
+    pub launched: Vec<TaskStatus>,
     /// Blobs that are here.
-    pub blobs: &'a BTreeSet<Digest>,
-    /// What their health checks found.
-    pub health: &'a BTreeMap<TaskId, Health>,
+    pub blobs: BTreeSet<Digest>,
+    /// What the tasks' health checks found.
+    pub health: BTreeMap<TaskId, Health>,
     /// Layers that are unpacked, by the digest of their archive.
-    pub layers: &'a BTreeSet<Digest>,
+    pub layers: BTreeSet<Digest>,
     /// Actions that have not ended yet, or that wait to be tried again.
-    pub under_way: &'a BTreeSet<Action>,
+    pub under_way: BTreeSet<Action>,
     /// Milliseconds since 1970.
     pub now_ms: i64,
+}
+
+impl World {
+    /// Where a task stands, by what was last seen of it.
+    pub(super) fn state_of(&self, task: TaskId) -> State {
+        self.observed.get(&task).map_or(State::Assigned, Observed::state)
+    }
+
+    /// How a task is asked whether it does its work.
+    pub(super) fn check_of(&self, task: TaskId) -> Option<Check> {
+        let assignment = self.assignments.task(task)?;
+        let image = self.assignments.image(assignment.image)?;
+        Check::of(&assignment.spec, &image.config)
+    }
+
+    /// What is known of a task's health. One that ran when this program ended had passed.
+    pub(super) fn health_of(&self, task: TaskId) -> Health {
+        match self.health.get(&task) {
+            Some(known) => known.clone(),
+            None if self.state_of(task) == State::Running => Health::passed_before(),
+            None => Health::default(),
+        }
+    }
 }
 
 /// What to do and what was seen.
@@ -70,17 +93,15 @@ pub struct Plan {
 }
 
 /// Compares what is wanted with what is.
-pub fn plan(view: View<'_>) -> Plan {
+pub fn plan(world: &World) -> Plan {
     let mut plan = Plan::default();
     let mut wanted: BTreeMap<TaskId, &TaskStatus> = BTreeMap::new();
     let mut strangers = false;
-    for status in view.launched {
-        match owner(view.assignments, status) {
-            Some(assignment) => {
-                wanted.insert(assignment.task, status);
-            }
+    for status in &world.launched {
+        match owner(&world.assignments, status) {
+            Some(assignment) => drop(wanted.insert(assignment.task, status)),
             // Until a manager has spoken nobody is known to be a stranger: tasks outlive their managers.
-            None if !view.assignments.known() => {}
+            None if !world.assignments.known => {}
             None => {
                 strangers = true;
                 plan.actions.push(match status.state {
@@ -90,50 +111,40 @@ pub fn plan(view: View<'_>) -> Plan {
             }
         }
     }
-    for assignment in view.assignments.tasks() {
+    for assignment in world.assignments.tasks() {
         match wanted.get(&assignment.task) {
-            Some(status) => launched(view, assignment, status, &mut plan),
-            None => absent(view, assignment, strangers, &mut plan),
+            Some(status) => launched(world, assignment, status, &mut plan),
+            None => absent(world, assignment, strangers, &mut plan),
         }
     }
-    plan.actions
-        .extend(view.assignments.dropped().map(Action::DropVolume));
+    let dropped = world.assignments.dropped.iter().copied();
+    plan.actions.extend(dropped.map(Action::DropVolume));
     plan.actions.sort();
     plan.actions.dedup(); // two tasks of one image need the same layers
-    plan.actions.retain(|action| !view.under_way.contains(action));
+    plan.actions.retain(|action| !world.under_way.contains(action));
     plan.events
-        .retain(|(task, event)| task::next(state_of(view.observed, *task), event).is_some());
+        .retain(|(task, event)| task::next(world.state_of(*task), event).is_some());
     plan
-}
-
-/// Where a task stands, by what was last seen of it.
-pub(super) fn state_of(observed: &BTreeMap<TaskId, Observed>, task: TaskId) -> State {
-    observed.get(&task).map_or(State::Assigned, Observed::state)
 }
 
 /// The assignment that a launched task fulfils. A task of another fencing epoch is an old copy.
 fn owner<'a>(assignments: &'a Assignments, status: &TaskStatus) -> Option<&'a Assignment> {
-    let task = status.task.as_str().parse().ok()?;
-    assignments
-        .task(task)
-        .filter(|assignment| assignment.fence == status.epoch)
+    let assignment = assignments.launched(&status.task);
+    assignment.filter(|it| it.fence == status.epoch)
 }
 
 /// The launcher has it: watch it, and end it when that is wanted.
-fn launched(view: View<'_>, assignment: &Assignment, status: &TaskStatus, plan: &mut Plan) {
+fn launched(world: &World, assignment: &Assignment, status: &TaskStatus, plan: &mut Plan) {
     let stop = assignment.desired >= DesiredState::Shutdown;
     let task = assignment.task;
-    let check = check_of(view.assignments, assignment);
-    let health = health_of(view.health, view.observed, task);
-    let up_for = view
-        .now_ms
-        .saturating_sub(i64::try_from(status.started_at_ms).unwrap_or(i64::MAX));
-    let up_for = Duration::from_millis(u64::try_from(up_for).unwrap_or(0));
+    let (check, health) = (world.check_of(task), world.health_of(task));
+    let now_ms = u64::try_from(world.now_ms).unwrap_or(0);
+    let up_for = Duration::from_millis(now_ms.saturating_sub(status.started_at_ms));
     let given_up = check.as_ref().and_then(|check| health.given_up(check, up_for));
     match &status.state {
         TaskState::Starting => {}
         // The start's own end tells more: what the sandbox is like.
-        TaskState::Running if view.under_way.contains(&Action::Start(task)) => {}
+        TaskState::Running if world.under_way.contains(&Action::Start(task)) => {}
         TaskState::Running => {
             if check.is_none() || health.passed() {
                 plan.events.push((task, Event::Running { pid: status.pid }));
@@ -161,37 +172,18 @@ fn launched(view: View<'_>, assignment: &Assignment, status: &TaskStatus, plan: 
     }
 }
 
-/// How a task is asked whether it does its work.
-pub(super) fn check_of(assignments: &Assignments, assignment: &Assignment) -> Option<Check> {
-    let image = assignments.image(assignment.image)?;
-    Check::of(&assignment.spec, &image.config)
-}
-
-/// What is known of a task's health. One that ran when this program ended had passed.
-pub(super) fn health_of(
-    health: &BTreeMap<TaskId, Health>,
-    observed: &BTreeMap<TaskId, Observed>,
-    task: TaskId,
-) -> Health {
-    match health.get(&task) {
-        Some(known) => known.clone(),
-        None if state_of(observed, task) == State::Running => Health::passed_before(),
-        None => Health::default(),
-    }
-}
-
 /// The launcher does not have it: prepare and start it, unless it has been started before.
-fn absent(view: View<'_>, assignment: &Assignment, strangers: bool, plan: &mut Plan) {
+fn absent(world: &World, assignment: &Assignment, strangers: bool, plan: &mut Plan) {
     let task = assignment.task;
-    match state_of(view.observed, task) {
+    match world.state_of(task) {
         State::Complete | State::Shutdown | State::Failed | State::Rejected | State::Lost => {}
-        State::Starting if view.under_way.contains(&Action::Start(task)) => {}
+        State::Starting if world.under_way.contains(&Action::Start(task)) => {}
         State::Starting | State::Running => plan.events.push((task, Event::Vanished)),
         _ if assignment.desired >= DesiredState::Shutdown => {
             plan.events.push((task, Event::Unwanted));
         }
         State::Unspecified | State::Pending | State::Assigned | State::Preparing => {
-            if prepared(view, assignment, plan) && !strangers && due(view, assignment, plan) {
+            if prepared(world, assignment, plan) && !strangers && due(world, assignment, plan) {
                 plan.actions.push(Action::Start(task));
             }
         }
@@ -199,25 +191,20 @@ fn absent(view: View<'_>, assignment: &Assignment, strangers: bool, plan: &mut P
 }
 
 /// Whether all layers are unpacked; asks for what is missing.
-fn prepared(view: View<'_>, assignment: &Assignment, plan: &mut Plan) -> bool {
-    let Some(image) = view.assignments.whole_image(assignment) else {
+fn prepared(world: &World, assignment: &Assignment, plan: &mut Plan) -> bool {
+    let Some(image) = world.assignments.whole_image(assignment) else {
         let reason = "its image came with no assignment; the managers no longer have it".into();
         plan.events.push((assignment.task, Event::Refused { reason }));
         return false;
     };
-    let missing = image
-        .layers
-        .iter()
-        .filter(|layer| !view.layers.contains(&layer.diff));
-    let before = plan.actions.len();
-    plan.actions.extend(missing.map(|layer| {
-        if view.blobs.contains(&layer.blob) {
-            Action::Unpack(*layer)
-        } else {
-            Action::Fetch(*layer)
-        }
-    }));
-    let ready = plan.actions.len() == before;
+    let mut ready = true;
+    for layer in image.layers.iter().filter(|it| !world.layers.contains(&it.diff)) {
+        ready = false;
+        plan.actions.push(match world.blobs.contains(&layer.blob) {
+            true => Action::Unpack(*layer),
+            false => Action::Fetch(*layer),
+        });
+    }
     if !ready {
         plan.events.push((assignment.task, Event::Preparing));
     }
@@ -225,16 +212,16 @@ fn prepared(view: View<'_>, assignment: &Assignment, plan: &mut Plan) -> bool {
 }
 
 /// Whether it may start now: wanted running, its restart delay over, its secrets here.
-fn due(view: View<'_>, assignment: &Assignment, plan: &mut Plan) -> bool {
+fn due(world: &World, assignment: &Assignment, plan: &mut Plan) -> bool {
     if assignment.desired != DesiredState::Running {
         return false;
     }
-    if assignment.start_after_ms > view.now_ms {
+    if assignment.start_after_ms > world.now_ms {
         let earlier = plan.wake_at_ms.unwrap_or(i64::MAX);
         plan.wake_at_ms = Some(earlier.min(assignment.start_after_ms));
         return false;
     }
-    let secrets = view.assignments.secrets();
+    let secrets = &world.assignments.secrets;
     assignment.needed().all(|id| secrets.get(id).is_some())
 }
 

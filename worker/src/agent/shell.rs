@@ -8,28 +8,28 @@ mod doing;
 use super::assignment::{diff_id, volume};
 use super::assignments::{AssignmentError, Assignments, Seen};
 use super::health::ask::ask;
-use super::health::{Check, Health};
-use super::plan::{Action, View, check_of, health_of, plan, state_of};
+use super::plan::{Action, World, plan};
 use super::reporter::Reporter;
 use super::start::{filled, has_network, task_spec};
-use super::{Assignment, Image, Layer};
+use super::{Assignment, Layer};
 use crate::carrier::Unopened;
 use crate::image::{BlobStore, Ingest, Unused};
 use crate::onward::Source;
 use crate::records::Records;
-use crate::runtime::{Runtime, RuntimeError};
+use crate::runtime::Runtime;
 use crate::task::{self, Event, Observed, State};
 use crate::{chain, tell};
+use anyhow::Context as _;
 use bulkhead_identity::site::Site;
 use bulkhead_launcher::message::{
-    Event as LauncherEvent, Request, TaskId as LaunchId, TaskSignal, TaskSpec, TaskState, TaskStatus,
+    Event as LauncherEvent, Request, TaskId as LaunchId, TaskSignal, TaskSpec, TaskState,
 };
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{Applied, DesiredState, VolumesGone};
-use bulkhead_proto::{Digest, SecretId, TaskId, VolumeId, limits, wire};
+use bulkhead_proto::{SecretId, TaskId, VolumeId, limits, wire};
 use doing::{Ended, Failure, done, fetch_blob, start_task, unpack};
 use futures::FutureExt as _;
-use std::collections::{BTreeMap, BTreeSet};
+use futures::future::BoxFuture;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +42,8 @@ use zeroize::Zeroizing;
 const RETRY: Duration = Duration::from_secs(2);
 /// Finds what a lost event left behind.
 const RESYNC: Duration = Duration::from_secs(10);
+/// What an error of the disk is about.
+pub(crate) const DISK: &str = "the worker's records and images";
 
 /// Fetches blobs from a manager.
 pub trait Fetch: Send + Sync + 'static {
@@ -74,17 +76,6 @@ pub struct Known {
     pub tasks: Vec<TaskId>,
 }
 
-/// Why the agent cannot go on. The launcher starts the program again.
-#[derive(Debug, thiserror::Error)]
-pub enum AgentError {
-    /// The launcher is gone or of another version.
-    #[error(transparent)]
-    Runtime(#[from] RuntimeError),
-    /// The records or the image blobs cannot be read or written.
-    #[error("the worker's records and images")]
-    Disk(#[from] io::Error),
-}
-
 /// The agent of one node.
 #[derive(Debug)]
 pub struct Agent<F, N> {
@@ -94,19 +85,17 @@ pub struct Agent<F, N> {
     fetch: Arc<F>,
     unopened: watch::Receiver<Unopened>,
     now_ms: N,
-    assignments: Assignments,
-    observed: BTreeMap<TaskId, Observed>,
-    health: BTreeMap<TaskId, Health>,
+    world: World,
     reporter: Reporter,
-    under_way: BTreeSet<Action>,
     doing: JoinSet<(Action, Result<Ended, Failure>)>,
     unused_blobs: Unused,
     unused_layers: Unused,
-    known: watch::Sender<Known>,
+    /// For the session.
+    pub(crate) known: watch::Sender<Known>,
     /// For the proxy; nothing before the assignments are known.
-    carried: watch::Sender<Option<Arc<wire::Carried>>>,
-    /// For who sends logs on.
-    logged: watch::Sender<Arc<Vec<Source>>>,
+    pub(crate) carried: watch::Sender<Option<Arc<wire::Carried>>>,
+    /// The tasks that have a log, for who sends logs on.
+    pub(crate) logged: watch::Sender<Arc<Vec<Source>>>,
     /// Services whose ports every worker has; nothing before a session told.
     everywhere: Option<wire::Published>,
     /// Volumes whose end no session was told of yet. Who loses that word on the way is asked again by the managers.
@@ -122,12 +111,13 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
         fetch: F,
         unopened: watch::Receiver<Unopened>,
         now_ms: N,
-    ) -> Result<Self, AgentError> {
-        let (observed, seen) = (records.tasks()?, records.seen());
+    ) -> io::Result<Self> {
         let mut agent = Agent {
-            assignments: Assignments::new(seen),
-            observed,
-            health: BTreeMap::new(),
+            world: World {
+                assignments: Assignments::new(records.seen),
+                observed: records.tasks()?,
+                ..World::default()
+            },
             runtime,
             blobs,
             records,
@@ -135,7 +125,6 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
             unopened,
             now_ms,
             reporter: Reporter::default(),
-            under_way: BTreeSet::new(),
             doing: JoinSet::new(),
             unused_blobs: Unused::default(),
             unused_layers: Unused::default(),
@@ -150,30 +139,18 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
         Ok(agent)
     }
 
-    /// What this node knows, now and as it changes.
-    pub fn known(&self) -> watch::Receiver<Known> {
-        self.known.subscribe()
-    }
-
-    /// What there is for the proxy to carry, now and as it changes.
-    pub fn carried(&self) -> watch::Receiver<Option<Arc<wire::Carried>>> {
-        self.carried.subscribe()
-    }
-
-    /// The tasks that have a log, now and as it changes.
-    pub fn logged(&self) -> watch::Receiver<Arc<Vec<Source>>> {
-        self.logged.subscribe()
-    }
-
-    /// Runs until `inputs` closes.
+    /// Runs until `inputs` closes, the launcher is gone or the disk fails. The launcher starts the program again then.
     pub async fn run(
         mut self,
         mut inputs: mpsc::Receiver<Input>,
         outputs: mpsc::Sender<Output>,
         mut events: mpsc::Receiver<LauncherEvent>,
-    ) -> Result<(), AgentError> {
+    ) -> anyhow::Result<()> {
         loop {
-            let wait = self.pass().await?;
+            self.world.launched = self.runtime.tasks().await?;
+            let layers = self.runtime.layers().await?.into_iter();
+            self.world.layers = layers.filter_map(|it| it.diff_id.as_str().parse().ok()).collect();
+            let wait = self.pass().context(DISK)?;
             // A report that finds no room stays with the reporter until the session takes reports again.
             if let Ok(room) = outputs.try_reserve()
                 && let Some(batch) = self.reporter.next_batch()
@@ -191,7 +168,7 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
                 biased;
                 input = inputs.recv() => {
                     let Some(input) = input else { return Ok(()) };
-                    if let Some(output) = self.take(input)? {
+                    if let Some(output) = self.take(input).context(DISK)? {
                         drop(outputs.send(output).await); // the session takes it, or has ended with its program
                     }
                 }
@@ -200,7 +177,7 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
                     // All that ended meanwhile: each look at the world costs the same for one as for a hundred.
                     while let Some(ended) = next {
                         let (action, ended) = ended.expect("actions neither panic nor are aborted");
-                        self.ended(&action, ended)?;
+                        self.ended(&action, ended).context(DISK)?;
                         next = self.doing.try_join_next();
                     }
                 }
@@ -212,7 +189,7 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
     }
 
     /// Takes a message over, and answers it where that is due. One that does not fit changes nothing here.
-    fn take(&mut self, input: Input) -> Result<Option<Output>, AgentError> {
+    fn take(&mut self, input: Input) -> io::Result<Option<Output>> {
         let (taken, answer) = match input {
             Input::Acknowledged(sequence) => {
                 self.reporter.acknowledged(sequence);
@@ -224,8 +201,8 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
             }
             Input::Welcome(seen) => {
                 self.reporter.restart();
-                let raised = seen.epoch > self.assignments.seen().epoch;
-                let taken = self.assignments.welcome(seen);
+                let raised = seen.epoch > self.world.assignments.seen.epoch;
+                let taken = self.world.assignments.welcome(seen);
                 if taken.is_ok() && raised {
                     // A restored cluster is older than what its managers of before had acknowledged.
                     self.report_anew();
@@ -234,53 +211,39 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
             }
             Input::Assignments(update) => {
                 let sequence = update.sequence;
-                let taken = self.assignments.apply(*update);
+                let taken = self.world.assignments.apply(*update);
                 (taken, Some(Ok(Up::Applied(Applied { sequence }))))
             }
         };
         if let Err(error) = taken {
             return Ok(Some(Err(error)));
         }
-        self.records.set_seen(self.assignments.seen())?;
+        self.records.set_seen(self.world.assignments.seen)?;
         self.tell_known();
         Ok(answer)
     }
 
     /// What the managers may not know is told again; states only rise.
     fn report_anew(&mut self) {
-        for (task, seen) in &self.observed {
+        for (task, seen) in &self.world.observed {
             self.reporter.note(*task, seen.clone());
         }
     }
 
     /// One look at the world. Answers how long the loop may sleep.
-    async fn pass(&mut self) -> Result<Duration, AgentError> {
-        let launched = self.runtime.tasks().await?;
-        let unpacked = self.runtime.layers().await?;
-        let layers = unpacked
-            .iter()
-            .filter_map(|layer| layer.diff_id.as_str().parse().ok())
-            .collect();
-        let blobs: BTreeSet<Digest> = self.blobs.list()?.into_keys().collect();
-        self.settle(&launched)?;
-        self.tell_carried(&launched);
-        self.tell_logged(&launched);
+    fn pass(&mut self) -> io::Result<Duration> {
+        self.world.blobs = self.blobs.list()?.into_keys().collect();
+        self.settle()?;
+        self.tell_carried();
+        self.tell_logged();
         let now_ms = (self.now_ms)();
-        let mut plan = plan(View {
-            assignments: &self.assignments,
-            observed: &self.observed,
-            launched: &launched,
-            blobs: &blobs,
-            layers: &layers,
-            under_way: &self.under_way,
-            health: &self.health,
-            now_ms,
-        });
+        self.world.now_ms = now_ms;
+        let mut plan = plan(&self.world);
         let again = !plan.events.is_empty(); // an end on record may allow a removal
         for (task, event) in &plan.events {
             self.observe(*task, event)?;
         }
-        self.collect_garbage(&mut plan.actions, &blobs, &layers, now_ms)?;
+        self.collect_garbage(&mut plan.actions)?;
         for action in plan.actions {
             self.begin(action)?;
         }
@@ -293,44 +256,36 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
     }
 
     /// Deletes blobs that no task has needed for long, and adds the removal of such layers to the actions.
-    fn collect_garbage(
-        &mut self,
-        actions: &mut Vec<Action>,
-        blobs: &BTreeSet<Digest>,
-        layers: &BTreeSet<Digest>,
-        now_ms: i64,
-    ) -> Result<(), AgentError> {
-        if !self.assignments.known() {
+    fn collect_garbage(&mut self, actions: &mut Vec<Action>) -> io::Result<()> {
+        let (blobs, layers, now_ms) = (&self.world.blobs, &self.world.layers, self.world.now_ms);
+        if !self.world.assignments.known {
             return Ok(());
         }
-        let (needed_blobs, needed_layers) = self.assignments.layers().map(|l| (l.blob, l.diff)).unzip();
+        let (needed_blobs, needed_layers) = self.world.assignments.layers().map(|l| (l.blob, l.diff)).unzip();
         for blob in self.unused_blobs.expired(blobs, &needed_blobs, now_ms) {
             tracing::info!(%blob, "no task has needed this blob for long; deleting it");
             self.blobs.remove(blob)?;
         }
         let expired = self.unused_layers.expired(layers, &needed_layers, now_ms);
         let removals = expired.into_iter().map(Action::RemoveLayer);
-        actions.extend(removals.filter(|action| !self.under_way.contains(action)));
+        actions.extend(removals.filter(|action| !self.world.under_way.contains(action)));
         Ok(())
     }
 
     fn tell_known(&self) {
         let known = Known {
-            seen: self.assignments.seen(),
-            tasks: self.observed.keys().copied().collect(),
+            seen: self.world.assignments.seen,
+            tasks: self.world.observed.keys().copied().collect(),
         };
         tell(&self.known, known);
     }
 
     /// Tells what there is to carry: a program may call from its first instruction on, and be called once others hear that it runs.
-    fn tell_carried(&self, launched: &[TaskStatus]) {
-        let Some(everywhere) = self.everywhere.as_ref().filter(|_| self.assignments.known()) else {
+    fn tell_carried(&self) {
+        let Some(everywhere) = self.everywhere.as_ref().filter(|_| self.world.assignments.known) else {
             return; // what was carried before goes on
         };
-        let services = self.assignments.called();
-        let running = launched.iter().filter(|it| it.state == TaskState::Running);
-        let running = running.filter_map(|it| self.assignments.task(it.task.as_str().parse().ok()?));
-        let held = self.assignments.secrets();
+        let (services, held) = (&self.world.assignments.called, &self.world.assignments.secrets);
         let certificate = |&(secret, port): &(SecretId, u32)| wire::PortCertificate {
             port,
             pem: held.get(secret).map(<[u8]>::to_vec).unwrap_or_default(), // the proxy goes on with what it has
@@ -347,14 +302,15 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
                 sees_cluster: it.spec.sees_cluster,
                 ..Default::default()
             }),
-            ready: state_of(&self.observed, it.task) == State::Running,
+            ready: self.world.state_of(it.task) == State::Running,
             stops: it.desired >= DesiredState::Shutdown,
         };
+        let running = self.launched(|state| *state == TaskState::Running);
         let tasks: Vec<_> = running
             .filter(|it| has_network(it, services))
             .map(resident)
             .collect();
-        let called = self.assignments.told();
+        let called = &self.world.assignments.told;
         // In a large cluster the lists are long, and most passes change nothing of them: they are copied only for news.
         let is_known = self.carried.borrow().as_deref().is_some_and(|known| {
             known.tasks == tasks
@@ -370,12 +326,17 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
         }
     }
 
-    fn tell_logged(&self, launched: &[TaskStatus]) {
-        if self.logged.is_closed() || !self.assignments.known() {
+    /// The assignments of the tasks that the launcher has in such a state.
+    fn launched(&self, is_meant: fn(&TaskState) -> bool) -> impl Iterator<Item = &Assignment> {
+        let meant = self.world.launched.iter().filter(move |it| is_meant(&it.state));
+        meant.filter_map(|it| self.world.assignments.launched(&it.task))
+    }
+
+    fn tell_logged(&self) {
+        if self.logged.is_closed() || !self.world.assignments.known {
             return;
         }
-        let begun = launched.iter().filter(|it| it.state != TaskState::Starting);
-        let begun = begun.filter_map(|it| self.assignments.task(it.task.as_str().parse().ok()?));
+        let begun = self.launched(|state| *state != TaskState::Starting);
         let sources = begun.map(|it| Source {
             task: it.task,
             service: it.service_name.clone(),
@@ -386,32 +347,24 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
 
     /// A stop or kill stays under way until its task has ended, so that it is asked once; records of tasks that are neither
     /// assigned nor launched go.
-    fn settle(&mut self, launched: &[TaskStatus]) -> Result<(), AgentError> {
-        let runs = |id: &LaunchId| {
-            let mut running = launched
-                .iter()
-                .filter(|it| !matches!(it.state, TaskState::Exited(_)));
-            running.any(|it| it.task == *id)
-        };
-        self.under_way
-            .retain(|it| !matches!(it, Action::Stop(id) | Action::Kill(id) if !runs(id)));
-        if !self.assignments.known() {
+    fn settle(&mut self) -> io::Result<()> {
+        let world = &mut self.world;
+        let alive = || world.launched.iter().filter(|it| it.is_alive());
+        let has_ended = |id: &LaunchId| !alive().any(|it| it.task == *id);
+        let is_over = |it: &Action| matches!(it, Action::Stop(id) | Action::Kill(id) if has_ended(id));
+        world.under_way.retain(|it| !is_over(it));
+        if !world.assignments.known {
             return Ok(());
         }
-        let assignments = &self.assignments;
-        self.health.retain(|task, _| assignments.task(*task).is_some());
-        let tasks = self.observed.keys().copied();
-        let gone: Vec<TaskId> = tasks.filter(|task| assignments.task(*task).is_none()).collect();
-        for task in gone {
-            self.observed.remove(&task);
-            self.records.remove(task)?;
-        }
-        Ok(())
+        let is_gone = |task: &TaskId| world.assignments.task(*task).is_none();
+        world.health.retain(|task, _| !is_gone(task));
+        let mut gone = world.observed.extract_if(.., |task, _| is_gone(task));
+        gone.try_for_each(|(task, _)| self.records.remove(task))
     }
 
-    fn observe(&mut self, task: TaskId, event: &Event) -> Result<(), AgentError> {
+    fn observe(&mut self, task: TaskId, event: &Event) -> io::Result<()> {
         let now_ms = (self.now_ms)();
-        let before = self.observed.get(&task).cloned();
+        let before = self.world.observed.get(&task).cloned();
         let before = before.unwrap_or_else(|| task::assigned(now_ms));
         match task::after(&before, event, now_ms) {
             Some(seen) => self.note(task, seen),
@@ -420,10 +373,10 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
     }
 
     /// Remembers and reports.
-    fn note(&mut self, task: TaskId, seen: Observed) -> Result<(), AgentError> {
+    fn note(&mut self, task: TaskId, seen: Observed) -> io::Result<()> {
         self.records.put(task, &seen)?;
         self.reporter.note(task, seen.clone());
-        self.observed.insert(task, seen);
+        self.world.observed.insert(task, seen);
         Ok(())
     }
 
@@ -436,7 +389,7 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
     }
 
     /// Has an action done beside the loop. A start is written down before: after a crash in between, no task is started a second time.
-    fn begin(&mut self, action: Action) -> Result<(), AgentError> {
+    fn begin(&mut self, action: Action) -> io::Result<()> {
         let (runtime, blobs) = (self.runtime.clone(), self.blobs.clone());
         let doing = match action.clone() {
             Action::Kill(task) => {
@@ -444,26 +397,20 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
                 done(runtime, Request::Signal { task, signal }).boxed()
             }
             Action::Stop(task) => {
-                let takes_calls = self.takes_calls(&task);
-                let signal = TaskSignal::Term;
-                async move {
-                    if takes_calls {
-                        // No new one comes any more, and those that came are answered first.
-                        sleep(limits::CALLS_LEAVE).await;
-                    }
-                    done(runtime, Request::Signal { task, signal }).await
+                let (signal, takes_calls) = (TaskSignal::Term, self.takes_calls(&task));
+                let stop = done(runtime, Request::Signal { task, signal });
+                match takes_calls {
+                    // No new one comes any more, and those that came are answered first.
+                    true => sleep(limits::CALLS_LEAVE).then(|()| stop).boxed(),
+                    false => stop.boxed(),
                 }
-                .boxed()
             }
             Action::Remove(task) => done(runtime, Request::Remove { task }).boxed(),
             Action::RemoveLayer(diff) => {
                 let diff_id = diff_id(diff);
                 done(runtime, Request::RemoveLayer { diff_id }).boxed()
             }
-            Action::DropVolume(id) => {
-                let volume = volume(id);
-                done(runtime, Request::RemoveVolume { volume }).boxed()
-            }
+            Action::DropVolume(id) => done(runtime, Request::RemoveVolume { volume: volume(id) }).boxed(),
             Action::Fetch(layer) => fetch_blob(blobs, self.fetch.clone(), layer).boxed(),
             Action::Unpack(layer) => unpack(runtime, blobs, layer).boxed(),
             Action::Start(task) => match self.start_request(task) {
@@ -473,34 +420,31 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
                 }
                 Err(reason) => return self.observe(task, &Event::Refused { reason }),
             },
-            Action::Check(task) => {
-                let Some((wait, check, assignment, image)) = self.check(task) else {
-                    return Ok(()); // it has none any more
-                };
-                async move {
-                    sleep(wait).await;
-                    Ok(Ended::Checked(ask(&runtime, check, &assignment, &image).await))
-                }
-                .boxed()
-            }
+            Action::Check(task) => match self.check(task) {
+                Some(check) => check,
+                None => return Ok(()), // it has none any more
+            },
         };
-        self.under_way.insert(action.clone());
+        self.world.under_way.insert(action.clone());
         self.doing.spawn(async move { (action, doing.await) });
         Ok(())
     }
 
     /// A task for the launcher, with what goes to it beside: the keys of its volumes, and its secrets and configs.
     fn start_request(&self, task: TaskId) -> Result<StartRequest, String> {
-        let assignment = self.assignments.task(task).ok_or("it is no longer assigned")?;
-        let image = self.assignments.whole_image(assignment);
+        let assignment = self
+            .world
+            .assignments
+            .task(task)
+            .ok_or("it is no longer assigned")?;
+        let image = self.world.assignments.whole_image(assignment);
         let image = image.ok_or("its image is gone")?;
-        let held = self.assignments.secrets();
-        let value = |id| held.get(id).ok_or("a secret is gone");
+        let value = |id| self.world.assignments.secrets.get(id).ok_or("a secret is gone");
         for (secret, port) in &assignment.sites {
             Site::from_pem(value(*secret)?)
                 .map_err(|error| format!("the secret for TLS at port {port}: {}", chain(&error)))?;
         }
-        let mut spec = task_spec(assignment, &image, self.assignments.called())?;
+        let mut spec = task_spec(assignment, &image, &self.world.assignments.called)?;
         let keys = assignment.keys().map(|id| value(id).map(<[u8]>::to_vec));
         let mut values: Vec<_> = keys.map(|it| it.map(Zeroizing::new)).collect::<Result<_, _>>()?;
         for (given, file) in assignment.given.iter().zip(&mut spec.secrets) {
@@ -516,32 +460,28 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
         Ok((spec, values))
     }
 
-    /// The next health check of a task, and when it is due.
-    fn check(&self, task: TaskId) -> Option<(Duration, Check, Assignment, Image)> {
-        let assignment = self.assignments.task(task)?;
-        let check = check_of(&self.assignments, assignment)?;
-        let image = self.assignments.image(assignment.image)?;
-        let wait = check.wait(&health_of(&self.health, &self.observed, task));
-        Some((wait, check, assignment.clone(), image.clone()))
+    /// The next health check of a task, which waits until it is due.
+    fn check(&self, task: TaskId) -> Option<BoxFuture<'static, Result<Ended, Failure>>> {
+        let (runtime, check) = (self.runtime.clone(), self.world.check_of(task)?);
+        let assignment = self.world.assignments.task(task)?.clone();
+        let image = self.world.assignments.image(assignment.image)?.clone();
+        let wait = check.wait(&self.world.health_of(task));
+        Some(Box::pin(async move {
+            sleep(wait).await;
+            Ok(Ended::Checked(ask(&runtime, check, &assignment, &image).await))
+        }))
     }
 
     /// An action that failed for a passing reason stays under way until it may be tried again. Who waits for it is told why.
-    fn tried(&mut self, action: &Action, reason: &str) -> Result<(), AgentError> {
+    fn tried(&mut self, action: &Action, reason: &str) -> io::Result<()> {
         tracing::warn!(?action, reason, "will be tried again");
         for task in self.waiting_for(action) {
-            let seen = self.observed.get(&task);
+            let seen = self.world.observed.get(&task);
             let prepared = seen.filter(|it| it.state() <= State::Preparing && it.message != reason);
-            if let Some(seen) = prepared.cloned() {
-                let state = State::Preparing.into();
-                let message = reason.to_owned();
-                self.note(
-                    task,
-                    Observed {
-                        state,
-                        message,
-                        ..seen
-                    },
-                )?;
+            if let Some(mut seen) = prepared.cloned() {
+                seen.set_state(State::Preparing);
+                seen.message = reason.to_owned();
+                self.note(task, seen)?;
             }
         }
         let action = action.clone();
@@ -554,36 +494,27 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
 
     /// The tasks that cannot run without this.
     fn waiting_for(&self, action: &Action) -> Vec<TaskId> {
-        if let Action::Start(task) = action {
-            return vec![*task];
-        }
-        let (Action::Fetch(layer) | Action::Unpack(layer)) = action else {
-            return vec![];
+        let layer = match action {
+            Action::Start(task) => return vec![*task],
+            Action::Fetch(layer) | Action::Unpack(layer) => layer,
+            _ => return vec![],
         };
         let uses = |assignment: &Assignment| {
-            let image = self.assignments.whole_image(assignment);
+            let image = self.world.assignments.whole_image(assignment);
             image.is_some_and(|image| image.layers.contains(layer))
         };
         // One of that image that already runs has nothing to fear from a layer that cannot be unpacked again.
-        let waits = |task| state_of(&self.observed, task) <= State::Preparing;
-        let tasks = self.assignments.tasks();
+        let waits = |task| self.world.state_of(task) <= State::Preparing;
+        let tasks = self.world.assignments.tasks();
         let waiting = tasks.filter(|it| waits(it.task) && uses(it));
         waiting.map(|it| it.task).collect()
     }
 
-    fn ended(&mut self, action: &Action, ended: Result<Ended, Failure>) -> Result<(), AgentError> {
-        if let Err(Failure::Passing(reason)) = &ended {
-            return self.tried(action, reason);
-        }
-        let signalled = matches!(
-            (action, &ended),
-            (Action::Stop(_) | Action::Kill(_), Ok(Ended::Done))
-        );
-        if !signalled {
-            self.under_way.remove(action);
-        }
+    fn ended(&mut self, action: &Action, ended: Result<Ended, Failure>) -> io::Result<()> {
         match (ended, action) {
-            (Err(Failure::Never(reason) | Failure::Passing(reason)), _) => {
+            (Err(Failure::Passing(reason)), _) => return self.tried(action, &reason),
+            (Ok(Ended::Done), Action::Stop(_) | Action::Kill(_)) => return Ok(()), // under way until the task has ended
+            (Err(Failure::Never(reason)), _) => {
                 for task in self.waiting_for(action) {
                     let reason = reason.clone();
                     self.observe(task, &Event::Refused { reason })?;
@@ -596,27 +527,26 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
                 if let Err(reason) = &outcome {
                     tracing::debug!(task.id = %task, reason, "a health check failed");
                 }
-                let mut health = health_of(&self.health, &self.observed, *task);
+                let mut health = self.world.health_of(*task);
                 health.note(outcome);
-                self.health.insert(*task, health);
+                self.world.health.insert(*task, health);
             }
             (Ok(Ended::Done), Action::DropVolume(volume)) => {
-                self.assignments.is_gone(*volume);
+                self.world.assignments.dropped.remove(volume);
                 self.gone.push(*volume);
             }
             (Ok(Ended::Done | Ended::Again | Ended::Started { .. } | Ended::Checked(_)), _) => {}
         }
+        self.world.under_way.remove(action);
         Ok(())
     }
 
     /// Its program was executed. Where it has a health check, that decides when it counts as running.
-    fn started(&mut self, task: TaskId, pid: u32, profile: Vec<u8>) -> Result<(), AgentError> {
-        let assignment = self.assignments.task(task);
-        let check = assignment.and_then(|it| check_of(&self.assignments, it));
-        if check.is_none() {
+    fn started(&mut self, task: TaskId, pid: u32, profile: Vec<u8>) -> io::Result<()> {
+        if self.world.check_of(task).is_none() {
             self.observe(task, &Event::Running { pid })?;
         }
-        let mut seen = self.observed.get(&task).cloned().unwrap_or_default();
+        let mut seen = self.world.observed.get(&task).cloned().unwrap_or_default();
         match seen.state() {
             State::Running => {}
             State::Starting => {
@@ -629,18 +559,17 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
     }
 
     /// A port that cannot be opened is said in the status of the tasks that publish it.
-    fn note_ports(&mut self) -> Result<(), AgentError> {
+    fn note_ports(&mut self) -> io::Result<()> {
         let unopened = self.unopened.borrow_and_update().clone();
         let mut news = Vec::new();
-        for assignment in self.assignments.tasks() {
-            let own = assignment.ports.iter().filter_map(|port| unopened.get(port));
+        for assignment in self.world.assignments.tasks() {
+            let own = assignment.spec.ports.iter();
+            let own = own.filter_map(|port| unopened.get(&port.on_host()));
             let message = own.cloned().collect::<Vec<_>>().join("; ");
-            match self.observed.get(&assignment.task) {
-                Some(seen) if seen.state() == State::Running && seen.message != message => {
-                    let seen = seen.clone();
-                    news.push((assignment.task, Observed { message, ..seen }));
-                }
-                Some(_) | None => {}
+            let seen = self.world.observed.get(&assignment.task);
+            let outdated = seen.filter(|it| it.state() == State::Running && it.message != message);
+            if let Some(seen) = outdated.cloned() {
+                news.push((assignment.task, Observed { message, ..seen }));
             }
         }
         news.into_iter()

@@ -35,7 +35,11 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
     Ok(TaskSpec {
         task: launched(assignment.task),
         epoch: assignment.fence,
-        layers: image.layers.iter().map(super::Layer::diff_id).collect(),
+        layers: image
+            .layers
+            .iter()
+            .map(|it| assignment::diff_id(it.diff))
+            .collect(),
         argv: argv(assignment, image)?,
         env: environment(assignment, image)?,
         user,
@@ -58,7 +62,7 @@ pub fn task_spec(assignment: &Assignment, image: &Image, services: &Services) ->
 
 /// Whether a task has more than its loopback: it calls somebody, others call it, or it publishes a port and sees its clients' addresses.
 pub(super) fn has_network(assignment: &Assignment, services: &Services) -> bool {
-    !assignment.ports.is_empty() || takes_part(assignment, services)
+    !assignment.spec.ports.is_empty() || takes_part(assignment, services)
 }
 
 fn takes_part(assignment: &Assignment, services: &Services) -> bool {
@@ -76,7 +80,7 @@ fn network(assignment: &Assignment, services: &Services) -> Option<Network> {
         names_at: address::NAMES,
         open: party.open(services),
         // The name server has those for which there is no room.
-        names: party.names().clone().into_iter().take(MAX_DESTINATIONS).collect(),
+        names: party.names.into_iter().take(MAX_DESTINATIONS).collect(),
         required: takes_part(assignment, services),
         workload_api: assignment.spec.workload_api,
     })
@@ -163,16 +167,13 @@ fn options(spec: &wire::ServiceSpec) -> Options {
         soft: it.soft,
         hard: it.hard,
     };
+    let sysctls = spec.sysctls.iter();
     Options {
         capabilities_added: spec.capabilities_added.clone(),
         capabilities_dropped: spec.capabilities_dropped.clone(),
         init: spec.init,
         ulimits: spec.ulimits.iter().map(ulimit).collect(),
-        sysctls: spec
-            .sysctls
-            .iter()
-            .map(|it| (it.name.clone(), it.value.clone()))
-            .collect(),
+        sysctls: sysctls.map(|it| (it.name.clone(), it.value.clone())).collect(),
         shm_bytes: spec.shm_bytes,
     }
 }
@@ -226,7 +227,7 @@ fn volumes(assignment: &Assignment, image: &Image) -> Vec<Volume> {
 }
 
 /// What was said; where nothing was, the default.
-fn or_default<T: Default + PartialEq>(said: T, default: T) -> T {
+pub(crate) fn or_default<T: Default + PartialEq>(said: T, default: T) -> T {
     if said == T::default() { default } else { said }
 }
 

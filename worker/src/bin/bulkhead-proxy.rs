@@ -26,12 +26,9 @@ struct Arguments {
 fn main() -> ExitCode {
     // Before anything is opened: nothing else may have the launcher's descriptor.
     let launcher = bulkhead_launcher::take_channel();
-    let Arguments {
-        https_proxy,
-        no_proxy,
-    } = Arguments::parse();
-    let way_out = WayOut::new(https_proxy.as_deref(), no_proxy.as_deref());
-    launched::run(Program::Proxy, launcher, async |launcher| {
-        Ok(Box::pin(bulkhead_worker::proxy::program::run(launcher, way_out)).await?)
+    let arguments = Arguments::parse();
+    let way_out = WayOut::new(arguments.https_proxy.as_deref(), arguments.no_proxy.as_deref());
+    launched::run(Program::Proxy, launcher, |launcher| {
+        Box::pin(bulkhead_worker::proxy::program::run(launcher, way_out))
     })
 }

@@ -8,6 +8,7 @@ use super::identities::Caller;
 use super::inside::{Client, End, Visitor};
 use super::spread::{CONNECT, Origin};
 use super::{Calls, accept, address, datagrams};
+use crate::lock;
 use bulkhead_identity::workload::{self, Party, Workload};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::limits::HANDSHAKE;
@@ -15,6 +16,7 @@ use bulkhead_proto::planted::{Bug, planted};
 use bulkhead_proto::port::HostPort;
 use bytes::{Bytes, BytesMut};
 use futures::future::Either;
+use futures::{FutureExt as _, TryFutureExt as _};
 use h2::client::SendRequest;
 use h2::server::SendResponse;
 use h2::{RecvStream, SendStream};
@@ -23,7 +25,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -75,12 +77,12 @@ pub(super) struct Pool(Mutex<BTreeMap<(Caller, TaskId), Line>>);
 impl Pool {
     /// Forgets connections between tasks of which one is gone, and those that nothing uses. Calls in them go on to their end.
     pub(super) fn retain(&self, are_there: impl Fn(Caller, TaskId) -> bool) {
-        let mut pool = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pool = lock(&self.0);
         pool.retain(|(caller, called), line| line.used.elapsed() < UNUSED && are_there(*caller, *called));
     }
 
     fn line(&self, caller: Caller, called: TaskId) -> Kept {
-        let mut pool = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pool = lock(&self.0);
         let line = pool.entry((caller, called)).or_insert_with(|| Line {
             kept: Kept::default(),
             used: Instant::now(),
@@ -88,20 +90,27 @@ impl Pool {
         line.used = Instant::now();
         line.kept.clone()
     }
+}
 
+impl Calls {
     /// Calls a port of a task, or begins an exchange of datagrams with it, on another node, which takes calls `at` this address.
-    pub(super) async fn call(
+    pub(super) async fn call_node(
         &self,
-        calls: &Calls,
         from: Origin,
-        (called, at): (TaskId, SocketAddr),
+        called: TaskId,
+        at: SocketAddr,
         port: HostPort,
     ) -> io::Result<Stream> {
-        let kept = self.line(from.task(), called);
-        let own = calls
-            .identities
-            .svid(from.task())
-            .ok_or(io::ErrorKind::NotConnected)?;
+        let mut request = Request::connect(format!("task:{}", port.port()));
+        let mut caller = None;
+        match from {
+            Origin::Task { task, .. } => caller = Some(task),
+            Origin::Outside(Visitor { address, port }) => {
+                request = request.header(CLIENT, address.to_string()).header(ENTRY, port);
+            }
+        }
+        let kept = self.pool.line(caller, called);
+        let own = self.identities.svid(caller).ok_or(io::ErrorKind::NotConnected)?;
         let mut kept = kept.lock().await;
         let ready = match kept.take() {
             // A new certificate begins a new connection.
@@ -110,18 +119,8 @@ impl Pool {
         };
         let mut connection = match ready {
             Some(connection) => connection,
-            None => connect(calls, &own, called, at)
-                .await?
-                .ready()
-                .await
-                .map_err(io::Error::other)?,
+            None => connect(self, &own, called, at).await?,
         };
-        let mut request = Request::builder()
-            .method(Method::CONNECT)
-            .uri(format!("task:{}", port.port()));
-        if let Origin::Outside(Visitor { address, port }) = from {
-            request = request.header(CLIENT, address.to_string()).header(ENTRY, port);
-        }
         if port.is_udp() {
             request = request.header(DATAGRAMS, "1");
         }
@@ -160,12 +159,9 @@ async fn connect(
         .await
         .map_err(io::Error::other)?;
     // It ends with the other node, or with the last call after the pool has forgotten it.
-    tokio::spawn(async move {
-        if let Err(error) = connection.await {
-            tracing::debug!(%error, "a connection to a task on another node ended");
-        }
-    });
-    Ok(send)
+    let ended = |error| tracing::debug!(%error, "a connection to a task on another node ended");
+    tokio::spawn(connection.unwrap_or_else(ended));
+    send.ready().await.map_err(io::Error::other)
 }
 
 fn windows(caller: &Party) -> (u32, u32) {
@@ -192,12 +188,8 @@ pub(super) async fn serve(listener: TcpListener, calls: Arc<Calls>) {
     let room = Arc::new(Semaphore::new(CONNECTIONS));
     let what = "a call of another node";
     let serve = |stream: TcpStream, from: SocketAddr, stranger: OwnedSemaphorePermit| {
-        let (calls, room) = (calls.clone(), room.clone());
-        async move {
-            if let Err(error) = connection(stream, calls, stranger, &room).await {
-                tracing::debug!(%from, %error, "a connection from another node ended");
-            }
-        }
+        let ended = move |error| tracing::debug!(%from, %error, "a connection from another node ended");
+        connection(stream, calls.clone(), stranger, room.clone()).unwrap_or_else(ended)
     };
     accept(listener, what, STRANGERS, &mut JoinSet::new(), serve).await;
 }
@@ -207,33 +199,28 @@ async fn connection(
     stream: TcpStream,
     shared: Arc<Calls>,
     stranger: OwnedSemaphorePermit,
-    room: &Semaphore,
+    room: Arc<Semaphore>,
 ) -> io::Result<()> {
     watch(&stream)?;
     let issuers = shared.identities.issuers().ok_or(io::ErrorKind::NotConnected)?;
-    let acceptor = TlsAcceptor::from(workload::server_config(shared.identities.tasks(), &issuers));
+    let acceptor = TlsAcceptor::from(workload::server_config(&shared.identities.tasks, &issuers));
     let stream = timeout(HANDSHAKE, acceptor.accept(stream)).await??;
     let (_, tls) = stream.get_ref();
     let shown = tls.peer_certificates().and_then(|chain| chain.first());
-    let caller = shown
-        .map(|leaf| Workload::of_certificate(leaf))
-        .ok_or(io::ErrorKind::PermissionDenied)?;
-    let mut caller = caller.map_err(io::Error::other)?;
-    let over = shown.and_then(|leaf| workload::ends_in(leaf)).unwrap_or_default();
-    let called = tls
-        .server_name()
-        .and_then(|name| name.strip_suffix(".task")?.parse().ok());
-    let called: TaskId = called.ok_or(io::ErrorKind::InvalidData)?;
+    let leaf = shown.ok_or(io::ErrorKind::PermissionDenied)?;
+    let mut caller = Workload::of_certificate(leaf).map_err(io::Error::other)?;
+    let over = workload::ends_in(leaf).unwrap_or_default();
+    let name = tls.server_name().and_then(|name| name.strip_suffix(".task"));
+    let called: TaskId = name
+        .and_then(|it| it.parse().ok())
+        .ok_or(io::ErrorKind::InvalidData)?;
     if let Party::Program { service } = &caller.party {
         if !planted(Bug::TakesProgramsForTasks) {
             tracing::warn!(target: "audit", %caller, "a call was refused: a program's own certificate opens nothing here");
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        let service = service.clone();
-        caller.party = Party::Task {
-            service,
-            task: called,
-        };
+        let (service, task) = (service.clone(), called);
+        caller.party = Party::Task { service, task };
     }
     let caller = Arc::new(caller);
     let (window, windows) = windows(&caller.party);
@@ -249,37 +236,23 @@ async fn connection(
     // Where there is no room, the caller tries another replica.
     let _room = room.try_acquire().map_err(io::Error::other)?;
     let mut calls = JoinSet::new();
-    let over = async {
-        let gone = until(shared.table.clone(), |table| !table.parties.contains_key(&called));
-        let _ = timeout(over, gone).await; // either will do
-    };
-    tokio::pin!(over);
-    let (mut ends, mut end) = (false, Ok(()));
-    loop {
-        let call = tokio::select! {
+    let gone = until(shared.table.subscribe(), |it| !it.parties.contains_key(&called));
+    let mut over = std::pin::pin!(timeout(over, gone).fuse());
+    let end = loop {
+        tokio::select! {
             biased;
             // From here on the caller needs a new certificate, or another replica. Calls that began go on to their end.
-            () = &mut over, if !ends => None,
+            _ = &mut over => connection.graceful_shutdown(),
             call = connection.accept() => match call {
-                None => break,
-                Some(Ok(call)) => Some(call),
-                Some(Err(error)) => {
-                    end = Err(io::Error::other(error));
-                    break;
+                None => break Ok(()),
+                Some(Err(error)) => break Err(io::Error::other(error)),
+                Some(Ok((request, answer))) => {
+                    calls.spawn(take(request, answer, caller.clone(), called, shared.clone()));
                 }
             },
-        };
-        while calls.try_join_next().is_some() {}
-        match call {
-            Some((request, answer)) => {
-                calls.spawn(take(request, answer, caller.clone(), called, shared.clone()));
-            }
-            None => {
-                connection.graceful_shutdown();
-                ends = true;
-            }
         }
-    }
+        while calls.try_join_next().is_some() {}
+    };
     // Each ends as it has to: where the other node is lost, the program here is told that the call broke off.
     while calls.join_next().await.is_some() {}
     end
@@ -293,24 +266,19 @@ async fn take(
     called: TaskId,
     calls: Arc<Calls>,
 ) {
-    let mut say = |status, ends| {
-        let response = Response::builder().status(status).body(());
-        answer.send_response(response.expect("a status makes an answer"), ends)
-    };
     let entered = enter(&request, &caller, called, &calls).await;
-    let status = match &entered {
-        Ok(_) => StatusCode::OK,
-        Err(error) => match error.kind() {
-            io::ErrorKind::InvalidInput => StatusCode::BAD_REQUEST,
-            io::ErrorKind::PermissionDenied => {
-                let port = request.uri().port_u16();
-                tracing::warn!(target: "audit", caller = %caller, task.id = %called, port, "a call was refused: the called service does not let it");
-                StatusCode::FORBIDDEN
-            }
-            _ => StatusCode::BAD_GATEWAY,
-        },
+    let mut response = Response::new(());
+    *response.status_mut() = match entered.as_ref().err().map(io::Error::kind) {
+        None => StatusCode::OK,
+        Some(io::ErrorKind::InvalidInput) => StatusCode::BAD_REQUEST,
+        Some(io::ErrorKind::PermissionDenied) => {
+            let port = request.uri().port_u16();
+            tracing::warn!(target: "audit", caller = %caller, task.id = %called, port, "a call was refused: the called service does not let it");
+            StatusCode::FORBIDDEN
+        }
+        Some(_) => StatusCode::BAD_GATEWAY,
     };
-    let (Ok(send), Ok(entered)) = (say(status, entered.is_err()), entered) else {
+    let (Ok(send), Ok(entered)) = (answer.send_response(response, entered.is_err()), entered) else {
         return; // it was refused, or the caller is gone
     };
     let stream = Stream::new(send, request.into_body());
@@ -334,7 +302,7 @@ async fn enter(
     let port = port.ok_or(io::ErrorKind::InvalidInput)?;
     let udp = request.headers().contains_key(DATAGRAMS);
     let table = calls.table();
-    let party = table.parties.get(&called).ok_or(io::ErrorKind::NotConnected)?; // it ended a moment ago
+    let party = table.party(called)?;
     let (service, client) = match &caller.party {
         Party::Task { task, service } => (Some(&**service), Client::Task(address::of_task(*task))),
         Party::Ingress(_) if party.published.contains(&HostPort::new(port, udp)) => {
@@ -348,10 +316,7 @@ async fn enter(
         Party::Ingress(_) | Party::Program { .. } => return Err(io::ErrorKind::PermissionDenied.into()),
     };
     if udp {
-        return calls
-            .enter(service, client, called, port)
-            .await
-            .map(Either::Right);
+        return Ok(Either::Right(calls.enter(service, client, called, port).await?));
     }
     // The caller does not wait for longer, and asks another replica.
     let entered = timeout(CONNECT, calls.enter(service, client, called, port)).await?;

@@ -1,23 +1,16 @@
 //! Datagrams (UDP) of tasks and to tasks. They have no connection: who says something to whom begins an exchange, which ends when both have
 //! been silent for a while. All of one exchange go to the same replica.
 
-use super::address::{self, NAMES};
+use super::Calls;
 use super::between::Stream;
-use super::entered::until;
 use super::inside::Visitor;
-use super::outside::{self, Outside};
-use super::seen::Edge;
-use super::spread::{Origin, Reached, find};
-use super::{Calls, names};
-use crate::proxy::balancer::{Backend, Balancer};
-use crate::runtime::register;
-use bulkhead_proto::TaskId;
+use super::spread::Origin;
+use crate::proxy::balancer::Balancer;
 use bytes::Bytes;
 use futures::{FutureExt as _, SinkExt, StreamExt};
 use nix::libc;
-use nix::sys::socket::{
-    ControlMessageOwned, MsgFlags, SockaddrIn, SockaddrIn6, SockaddrStorage, recvmsg, sendto,
-};
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn, SockaddrIn6, SockaddrStorage, recvmsg};
+use rustix::net::{SendFlags, sendto};
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, SocketAddrV4, SocketAddrV6};
@@ -25,6 +18,7 @@ use std::ops::Bound;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio::io::unix::AsyncFd;
 use tokio::net::UdpSocket;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -45,8 +39,6 @@ const ROOM: usize = 8 << 20;
 const LARGEST: usize = 65_527;
 /// The protocol's number in a header.
 const UDP: u8 = 17;
-/// Where names are asked for.
-const DNS: SocketAddrV4 = SocketAddrV4::new(NAMES, 53);
 
 /// One end of an exchange.
 pub(crate) trait End: Send {
@@ -84,10 +76,8 @@ pub(crate) type Far = Framed<Stream, LengthDelimitedCodec>;
 
 /// Datagrams in a stream to another node.
 pub(super) fn far(stream: Stream) -> Far {
-    let codec = LengthDelimitedCodec::builder()
-        .length_field_type::<u16>()
-        .new_codec();
-    Framed::new(stream, codec)
+    let mut codec = LengthDelimitedCodec::builder();
+    codec.length_field_type::<u16>().new_framed(stream)
 }
 
 impl End for Far {
@@ -105,16 +95,15 @@ impl End for Far {
 type Waiting = (Bytes, OwnedSemaphorePermit);
 
 /// A client that shares its socket with others: what it says is brought here.
-struct Client<A> {
-    said: mpsc::Receiver<Waiting>,
-    answer: A,
+pub(super) struct Client<A> {
+    pub(super) said: mpsc::Receiver<Waiting>,
+    pub(super) answer: A,
 }
 
 impl<A: Fn(&[u8]) + Send> End for Client<A> {
     async fn next(&mut self) -> io::Result<Bytes> {
-        let next = self.said.recv().await;
-        next.map(|(datagram, _)| datagram)
-            .ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+        let (datagram, _room) = self.said.recv().await.ok_or(io::ErrorKind::UnexpectedEof)?;
+        Ok(datagram)
     }
 
     async fn tell(&mut self, datagram: Bytes) -> io::Result<()> {
@@ -148,28 +137,15 @@ pub(super) async fn carry(
     }
 }
 
-/// Finds a replica for an exchange, and carries it.
-async fn spread<R: Future<Output = io::Result<Reached<UdpSocket>>>>(
-    mut client: impl End,
-    balancer: &Mutex<Balancer>,
-    reach: impl Fn(Backend) -> R,
-    forbidden: impl Future<Output = ()>,
-) -> io::Result<()> {
-    match find(balancer, reach).await? {
-        (_taken, Reached::Here(entered)) => entered.exchange(&mut client).await,
-        (_taken, Reached::There(stream)) => carry(&mut client, &mut far(stream), forbidden).await,
-    }
-}
-
 /// The exchanges through one socket, by who takes part.
-struct Exchanges<K> {
+pub(super) struct Exchanges<K> {
     open: BTreeMap<K, mpsc::Sender<Waiting>>,
     running: JoinSet<K>,
     room: Arc<Semaphore>,
 }
 
 impl<K: Ord + Copy + Send + 'static> Exchanges<K> {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             open: BTreeMap::new(),
             running: JoinSet::new(),
@@ -178,8 +154,12 @@ impl<K: Ord + Copy + Send + 'static> Exchanges<K> {
     }
 
     /// Brings a datagram into its exchange, which is begun if there is none.
-    fn bring<F>(&mut self, who: K, datagram: Bytes, begin: impl FnOnce(mpsc::Receiver<Waiting>) -> F)
-    where
+    pub(super) fn bring<F>(
+        &mut self,
+        who: K,
+        datagram: Bytes,
+        begin: impl FnOnce(mpsc::Receiver<Waiting>) -> F,
+    ) where
         F: Future<Output = io::Result<()>> + Send + 'static,
     {
         while let Some(Ok(ended)) = self.running.try_join_next() {
@@ -241,8 +221,7 @@ pub(crate) async fn publish(
                     let _ = socket.try_send_to(datagram, from); // without room it is lost
                 };
                 let origin = Origin::Outside(Visitor::new(from.ip(), at));
-                let reach = |backend| calls.reach(origin, backend);
-                spread(Client { said, answer }, &balancer, reach, std::future::pending()).await
+                calls.exchange(Client { said, answer }, origin, &balancer).await
             }
         });
     }
@@ -256,105 +235,27 @@ pub(super) struct Answers {
 
 impl Answers {
     /// Tells a program something that comes from where it asked. What finds no room is lost, as datagrams may be.
-    fn send(&self, from: SocketAddr, to: SocketAddr, datagram: &[u8]) {
-        let sent = match (from, to) {
-            (SocketAddr::V4(from), SocketAddr::V4(to)) => {
-                let target = SockaddrIn::from(to);
-                sendto(
-                    self.v4.as_raw_fd(),
-                    &packet(from, to, datagram),
-                    &target,
-                    MsgFlags::empty(),
-                )
-            }
-            (SocketAddr::V6(from), SocketAddr::V6(to)) => {
-                let Some(socket) = &self.v6 else { return };
-                // The header has the port.
-                let target = SockaddrIn6::from(SocketAddrV6::new(*to.ip(), 0, 0, 0));
-                let packet = packet_v6(from, to, datagram);
-                sendto(socket.as_raw_fd(), &packet, &target, MsgFlags::empty())
-            }
+    pub(super) fn send(&self, from: SocketAddr, to: SocketAddr, datagram: &[u8]) {
+        let (socket, packet) = match (from, to, &self.v6) {
+            (SocketAddr::V4(from), SocketAddr::V4(to), _) => (&self.v4, packet(from, to, datagram)),
+            (SocketAddr::V6(from), SocketAddr::V6(to), Some(v6)) => (v6, packet_v6(from, to, datagram)),
             _ => return,
         };
-        if let Err(error) = sent {
+        let target = SocketAddr::new(to.ip(), 0); // the header has the port
+        if let Err(error) = sendto(socket, &packet, SendFlags::empty(), &target) {
             tracing::trace!(%error, "an answer was lost");
         }
     }
 }
 
-/// Takes what a task sends, until it is gone. `questions` gives datagrams with where they were sent.
-pub(super) async fn serve(
-    questions: OwnedFd,
-    answers: Answers,
-    task: TaskId,
-    outside: Arc<Outside>,
-    shared: Arc<Calls>,
-) -> io::Result<()> {
-    let (questions, answers) = (register(questions)?, Arc::new(answers));
-    let mut exchanges = Exchanges::new();
-    loop {
-        let said = questions
-            .readable()
-            .await?
-            .try_io(|socket| received(|buffer| receive(socket.as_raw_fd(), buffer)));
-        // A task that asks without end holds up nobody else.
-        tokio::task::yield_now().await;
-        let Ok(said) = said else { continue };
-        let (datagram, Some((from, to))) = said? else {
-            continue;
-        };
-        let Some(meant) = address::called(to) else {
-            continue;
-        };
-        let to_program = answers.clone();
-        let answer = move |datagram: &[u8]| to_program.send(to, from, datagram);
-        if meant == DNS {
-            if let Some(said) = names::answer(&datagram, answers.v6.is_some(), |name| {
-                let table = shared.table();
-                let service = name.strip_prefix("tasks.");
-                let tasks = service.map(|it| table.tasks_of(task, it)).unwrap_or_default();
-                let party = table.parties.get(&task).filter(|_| tasks.is_empty());
-                let address = party.and_then(|party| outside.address(party, name));
-                tasks.into_iter().chain(address).collect()
-            }) {
-                answer(&said);
-            }
-            continue;
-        }
-        exchanges.bring((from, to), datagram, |said| {
-            let (outside, shared) = (outside.clone(), shared.clone());
-            async move { call(Client { said, answer }, task, meant, &outside, &shared).await }
-        });
-    }
-}
-
-/// One exchange that a task of this node began.
-async fn call(
-    mut client: impl End,
-    caller: TaskId,
-    to: SocketAddrV4,
-    outside: &Outside,
-    shared: &Calls,
-) -> io::Result<()> {
-    let table = shared.table();
-    if let Some(meant) = table.called(caller, to) {
-        let forbidden = until(shared.table.clone(), |table| table.called(caller, to).is_none());
-        let port = to.port();
-        let reach = |backend| shared.reach(Origin::Task(caller), Backend { port, ..backend });
-        return spread(client, &shared.balancer(&meant), reach, forbidden).await;
-    }
-    let party = table.parties.get(&caller).ok_or(io::ErrorKind::NotConnected)?; // it ended a moment ago
-    let host = outside.host(party, to).ok_or(io::ErrorKind::PermissionDenied)?;
-    let edge = Edge::new(&party.service, &host, to.port()).of("UDP".into());
-    let mut server = outside::exchange(&host, to.port(), &table.nodes).await?;
-    let _open = shared.seen.begin(edge, true);
-    carry(&mut client, &mut server, std::future::pending()).await
-}
-
 type Places = Option<(SocketAddr, SocketAddr)>;
 
-/// The length of a datagram, where it came from, and where it was sent to.
-fn receive(socket: i32, buffer: &mut [u8]) -> io::Result<(usize, Places)> {
+/// The next datagram of a task, where it came from, and where it was sent to.
+pub(super) fn receive(socket: &AsyncFd<OwnedFd>) -> io::Result<(Bytes, Places)> {
+    received(|buffer| receive_into(socket.as_raw_fd(), buffer))
+}
+
+fn receive_into(socket: i32, buffer: &mut [u8]) -> io::Result<(usize, Places)> {
     let mut space = nix::cmsg_space!(libc::sockaddr_in6);
     let mut parts = [IoSliceMut::new(buffer)];
     let received = recvmsg::<SockaddrStorage>(socket, &mut parts, Some(&mut space), MsgFlags::MSG_DONTWAIT)?;

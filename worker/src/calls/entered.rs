@@ -1,9 +1,9 @@
 //! Connections into tasks of this node, with what their service lets the caller say in them.
 
-use super::inside::{self, End};
+use super::inside::{self, Client, End};
 use super::seen::{Edge, Seen};
 use super::table::Table;
-use super::{datagrams, http};
+use super::{Calls, datagrams, http};
 use bulkhead_identity::site::Site;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::limits::HANDSHAKE;
@@ -42,8 +42,12 @@ impl Judge {
 
     /// Whether the request is let, or would be if the policy were not in audit.
     pub(super) fn would_let(&self, method: &str, resource: &[u8]) -> bool {
-        let table = self.table.borrow();
-        table.would_let(&self.caller, self.called, &self.place, method, resource)
+        self.would_let_by(&self.table.borrow(), method, resource)
+    }
+
+    fn would_let_by(&self, table: &Table, method: &str, resource: &[u8]) -> bool {
+        let say = table.say(self.called);
+        say.is_some_and(|it| it.would_let(&self.caller, &self.place, method, resource))
     }
 
     /// The same for all that is said on the port.
@@ -52,25 +56,19 @@ impl Judge {
     }
 
     /// Waits until not everything may be said any more.
-    pub(super) fn shut(&self) -> impl Future<Output = ()> + Send + use<> {
-        let it = self.clone();
-        until(self.table.clone(), move |table| {
-            matches!(it.access_by(table), Access::Refused | Access::Requests)
-        })
+    pub(super) async fn shut(&self) {
+        let is_shut = |table: &Table| matches!(self.access_by(table), Access::Refused | Access::Requests);
+        until(self.table.clone(), is_shut).await;
     }
 
     /// Waits until such a request is no longer let.
-    pub(super) fn forbidden(
-        &self,
-        method: String,
-        resource: Vec<u8>,
-    ) -> impl Future<Output = ()> + Send + use<> {
-        let it = self.clone();
-        until(self.table.clone(), move |table| match it.access_by(table) {
+    pub(super) async fn forbidden(&self, method: &str, resource: &[u8]) {
+        let is_forbidden = |table: &Table| match self.access_by(table) {
             Access::Refused => true,
             Access::Any | Access::Watched => false,
-            Access::Requests => !table.would_let(&it.caller, it.called, &it.place, &method, &resource),
-        })
+            Access::Requests => !self.would_let_by(table, method, resource),
+        };
+        until(self.table.clone(), is_forbidden).await;
     }
 }
 
@@ -78,6 +76,70 @@ impl Judge {
 pub(super) async fn until(mut table: watch::Receiver<Arc<Table>>, is_so: impl Fn(&Table) -> bool) {
     if table.wait_for(|table| is_so(table)).await.is_err() {
         std::future::pending().await
+    }
+}
+
+/// A socket inside of a task: a connection, or one for datagrams.
+pub(super) trait Socket: Sized {
+    /// Whether it is for datagrams.
+    const UDP: bool;
+
+    /// One that leads to a port of a task of this node, whose program sees the client's address.
+    async fn open(calls: &Calls, task: TaskId, port: u16, client: Client) -> io::Result<Self>;
+}
+
+impl Socket for TcpStream {
+    const UDP: bool = false;
+
+    async fn open(calls: &Calls, task: TaskId, port: u16, client: Client) -> io::Result<Self> {
+        inside::connect(|| calls.sockets.take(&calls.runtime, task), task, port, client).await
+    }
+}
+
+impl Socket for UdpSocket {
+    const UDP: bool = true;
+
+    async fn open(calls: &Calls, task: TaskId, port: u16, client: Client) -> io::Result<Self> {
+        inside::exchange(calls.runtime.socket(task, true).await?, task, port, client)
+    }
+}
+
+impl Calls {
+    /// A way into a task of this node, as far as its service lets the caller: a service, or nobody of the cluster.
+    pub(super) async fn enter<S: Socket>(
+        &self,
+        caller: Option<&str>,
+        client: Client,
+        called: TaskId,
+        port: u16,
+    ) -> io::Result<Entered<S>> {
+        let table = self.table();
+        let edge = Edge::new(caller.unwrap_or_default(), &table.party(called)?.service, port);
+        let judge = Judge {
+            place: policy::place(port, S::UDP),
+            caller: caller.unwrap_or(policy::OUTSIDE).to_owned(),
+            seen: self.seen.clone(),
+            table: self.table.subscribe(),
+            called,
+            edge: if S::UDP { edge.of("UDP".into()) } else { edge },
+        };
+        match judge.access() {
+            Access::Any | Access::Watched => {}
+            Access::Requests if !S::UDP => {}
+            Access::Requests | Access::Refused => {
+                // A task that calls is counted where it does, once for all replicas that it tries.
+                if caller.is_none() {
+                    self.seen.refused(&judge.edge, 1, "");
+                }
+                return Err(io::ErrorKind::PermissionDenied.into());
+            }
+        }
+        let site = match client {
+            Client::Outside { port, .. } if !S::UDP => table.site(called, port)?,
+            Client::Outside { .. } | Client::Check | Client::Task(_) => None,
+        };
+        let server = S::open(self, called, port, client).await?;
+        Ok(Entered { server, judge, site })
     }
 }
 
@@ -95,8 +157,7 @@ impl Entered<UdpSocket> {
     pub(super) async fn exchange(mut self, client: &mut impl datagrams::End) -> io::Result<()> {
         let listed = self.judge.would_let_all();
         let _open = self.judge.seen.begin(self.judge.edge.clone(), listed);
-        let shut = self.judge.shut();
-        datagrams::carry(client, &mut self.server, shut).await
+        datagrams::carry(client, &mut self.server, self.judge.shut()).await
     }
 }
 
@@ -119,9 +180,7 @@ impl Entered<TcpStream> {
     }
 
     async fn carry_plain<C: End + 'static>(self, mut client: C) {
-        let Self {
-            mut server, judge, ..
-        } = self;
+        let (mut server, judge) = (self.server, self.judge);
         match judge.access() {
             Access::Refused => client.break_off(),
             Access::Any => {

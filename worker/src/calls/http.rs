@@ -5,11 +5,13 @@
 //! will read: one that could be read in two ways is refused.
 
 use super::entered::Judge;
-use super::seen::{self, Edge, Open};
-use bulkhead_identity::seam::{Entropy as _, SystemEntropy};
+use super::seen::{self, Edge};
+use crate::lock;
+use bulkhead_identity::seam::{SystemEntropy, random};
 use bulkhead_proto::policy::{self, Access};
 use bulkhead_proto::text;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::header::{CONNECTION, HOST, HeaderName, UPGRADE};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -23,7 +25,7 @@ use hyper_util::server::conn::auto;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use tokio::io::{
     AsyncRead, AsyncReadExt as _, AsyncWrite, Chain, Join, ReadHalf, WriteHalf, copy_bidirectional,
@@ -165,13 +167,9 @@ where
     if let Err(error) = ended {
         tracing::debug!(%error, "a judged call ended early");
     }
-    let upgraded = call
-        .upgraded
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .take();
-    if let Some(upgraded) = upgraded {
-        upgraded.carry().await;
+    let upgraded = lock(&call.upgraded).take();
+    if let Some(web_socket) = upgraded {
+        web_socket.await;
     }
 }
 
@@ -207,7 +205,8 @@ fn is_http(beginning: &[u8]) -> bool {
 struct Call {
     judge: Judge,
     program: Program,
-    upgraded: Mutex<Option<Switched>>,
+    /// Carries the connection once it speaks another protocol.
+    upgraded: Mutex<Option<BoxFuture<'static, ()>>>,
 }
 
 impl Call {
@@ -225,15 +224,15 @@ impl Call {
             (Access::Requests, None) if listed => {}
             (Access::Requests, Some(why)) => {
                 self.judge.seen.refused(&edge, 1, "");
-                return Ok(refusal(
-                    StatusCode::BAD_REQUEST,
-                    &format!("refused by Bulkhead: {why}\n"),
-                ));
+                return Ok(refusal(StatusCode::BAD_REQUEST, &why.to_string()));
             }
             (Access::Requests | Access::Refused, _) => return Ok(self.refuse(&edge, &method, &resource)),
         }
-        let open = self.judge.seen.begin(edge, listed);
-        let mut forbidden = Box::pin(self.judge.forbidden(method, resource));
+        let (judge, open) = (self.judge.clone(), self.judge.seen.begin(edge, listed));
+        let mut forbidden: Forbidden = Box::pin(async move {
+            let _open = open;
+            judge.forbidden(&method, &resource).await;
+        });
         let from_client = hyper::upgrade::on(&mut request);
         let mut answer = tokio::select! {
             biased;
@@ -245,45 +244,27 @@ impl Call {
                 return Err(io::Error::from(io::ErrorKind::InvalidData).into()); // nobody asked for that
             }
             let ends = [from_client, hyper::upgrade::on(&mut answer)];
-            let switched = Switched {
-                ends,
-                forbidden,
-                _open: open,
-            };
-            *self.upgraded.lock().unwrap_or_else(PoisonError::into_inner) = Some(switched);
+            *lock(&self.upgraded) = Some(Box::pin(carry_upgraded(ends, forbidden)));
             return Ok(answer.map(|body| body.map_err(io::Error::other).boxed_unsync()));
         }
-        Ok(answer.map(|body| {
-            Allowed {
-                body,
-                forbidden,
-                _open: open,
-            }
-            .boxed_unsync()
-        }))
+        Ok(answer.map(|body| Allowed { body, forbidden }.boxed_unsync()))
     }
 
     /// Whoever called hears that it was refused, and by which word an operator finds it.
     fn refuse(&self, edge: &Edge, method: &str, resource: &[u8]) -> Answer {
-        let mut reference = [0; 4];
-        let _ = SystemEntropy.fill(&mut reference); // without randomness it is only harder to find
+        let reference = random(&SystemEntropy).unwrap_or_default(); // without randomness it is only harder to find
         let reference = format!("{:08x}", u32::from_ne_bytes(reference));
         let path = text::printable(&String::from_utf8_lossy(resource)).to_string();
         let Judge { caller, called, .. } = &self.judge;
         tracing::warn!(target: "audit", caller, task.id = %called, method, path, reference, "a request was refused: no permission of the called service lets it");
         self.judge.seen.refused(edge, 1, &reference);
-        refusal(
-            StatusCode::FORBIDDEN,
-            &format!(
-                "refused by Bulkhead: '{}' does not let this request ({reference})\n",
-                edge.called
-            ),
-        )
+        let why = format!("'{}' does not let this request ({reference})", edge.called);
+        refusal(StatusCode::FORBIDDEN, &why)
     }
 }
 
 fn refusal(status: StatusCode, why: &str) -> Answer {
-    let body = Full::new(Bytes::from(why.to_owned())).map_err(|never| match never {});
+    let body = Full::from(format!("refused by Bulkhead: {why}\n")).map_err(|never| match never {});
     let mut answer = Response::new(body.boxed_unsync());
     *answer.status_mut() = status;
     answer
@@ -333,7 +314,9 @@ fn keep_protocol(headers: &mut HeaderMap) -> bool {
     }
     headers.remove(UPGRADE);
     headers.remove("http2-settings");
-    let closes = says(headers, CONNECTION, "close");
+    let values = headers.get_all(CONNECTION).into_iter();
+    let mut words = values.flat_map(|it| it.to_str().unwrap_or_default().split(','));
+    let closes = words.any(|it| it.trim().eq_ignore_ascii_case("close"));
     headers.remove(CONNECTION);
     if closes {
         headers.insert(CONNECTION, HeaderValue::from_static("close"));
@@ -346,16 +329,6 @@ fn is_web_socket(headers: &HeaderMap) -> bool {
     let mut named = headers.get_all(UPGRADE).into_iter();
     let only = named.next().filter(|_| named.next().is_none());
     only.is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"websocket"))
-}
-
-fn says(headers: &HeaderMap, header: HeaderName, word: &str) -> bool {
-    let values = headers
-        .get_all(header)
-        .into_iter()
-        .filter_map(|it| it.to_str().ok());
-    values
-        .flat_map(|it| it.split(','))
-        .any(|it| it.trim().eq_ignore_ascii_case(word))
 }
 
 /// The connection to the program, which speaks the same version of HTTP as its client.
@@ -376,11 +349,8 @@ enum Sender {
 
 impl Program {
     async fn begin(stream: TcpStream, is_http2: bool) -> hyper::Result<Self> {
-        let (stream, ended, switches) = (
-            TokioIo::new(stream),
-            CancellationToken::new(),
-            Arc::<AtomicBool>::default(),
-        );
+        let stream = TokioIo::new(stream);
+        let (ended, switches) = (CancellationToken::new(), Arc::<AtomicBool>::default());
         let (over, switched) = (ended.clone(), switches.clone());
         let end = move |ended: hyper::Result<()>| {
             if let Err(error) = ended {
@@ -443,13 +413,13 @@ impl Program {
     }
 }
 
-type Forbidden = Pin<Box<dyn Future<Output = ()> + Send>>;
+/// Ends when a request is no longer let. The request counts as open for as long as this is held.
+type Forbidden = BoxFuture<'static, ()>;
 
 /// An answer on its way, for as long as its request is let.
 struct Allowed {
     body: Incoming,
     forbidden: Forbidden,
-    _open: Open,
 }
 
 impl Body for Allowed {
@@ -472,25 +442,16 @@ impl Body for Allowed {
     }
 }
 
-/// A connection that speaks another protocol now: a web socket.
-struct Switched {
-    ends: [OnUpgrade; 2],
-    forbidden: Forbidden,
-    _open: Open,
-}
-
-impl Switched {
-    async fn carry(self) {
-        let [client, program] = self.ends;
-        let (Ok(client), Ok(program)) = tokio::join!(client, program) else {
-            return;
-        };
-        let [mut client, mut program] = [client, program].map(TokioIo::<Upgraded>::new);
-        tokio::select! {
-            biased;
-            () = self.forbidden => {}
-            _ = copy_bidirectional(&mut client, &mut program) => {} // both ends close with it
-        }
+/// Carries a connection that speaks another protocol now: a web socket.
+async fn carry_upgraded([client, program]: [OnUpgrade; 2], forbidden: Forbidden) {
+    let (Ok(client), Ok(program)) = tokio::join!(client, program) else {
+        return;
+    };
+    let [mut client, mut program] = [client, program].map(TokioIo::<Upgraded>::new);
+    tokio::select! {
+        biased;
+        () = forbidden => {}
+        _ = copy_bidirectional(&mut client, &mut program) => {} // both ends close with it
     }
 }
 

@@ -2,6 +2,8 @@
 //! after half of their life.
 
 use crate::link::Worker;
+use crate::lock;
+use anyhow::{Context as _, anyhow, bail};
 use bulkhead_identity::Key;
 use bulkhead_identity::workload::{Issuers, Party, Svid, Tasks, Workload, WorkloadError};
 use bulkhead_proto::limits::{TASK_KEYS, WORKLOAD_CERTIFICATE};
@@ -10,7 +12,7 @@ use bulkhead_proto::wire::to_proxy::Message as ToProxy;
 use bulkhead_proto::wire::{CertifyTasksRequest, TaskKey};
 use bulkhead_proto::{ClusterId, TaskId};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -41,31 +43,22 @@ struct Inner {
 /// All of them. It is shared by everything that calls or is called.
 #[derive(Debug)]
 pub(super) struct Identities {
-    cluster: ClusterId,
-    tasks: Tasks,
+    /// The trust domain.
+    pub(super) cluster: ClusterId,
+    /// The certificates that other nodes are shown.
+    pub(super) tasks: Tasks,
+    worker: Worker,
     own: Turn,
     /// Apart, so that no program holds the node's own questions up.
     programs: Turn,
     inner: Mutex<Inner>,
 }
 
-/// Why tasks have no certificates yet.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum CertifyError {
-    #[error("no manager vouches for them: {0}")]
-    Managers(String),
-    #[error("the managers know no such task here, or its service did not ask for keys")]
-    Nobody,
-    #[error("a key could not be made")]
-    Key(#[from] bulkhead_identity::KeyError),
-    #[error(transparent)]
-    Issuers(#[from] WorkloadError),
-}
-
 impl Identities {
-    pub(super) fn new(cluster: ClusterId) -> Self {
+    pub(super) fn new(cluster: ClusterId, worker: Worker) -> Self {
         Self {
             cluster,
+            worker,
             tasks: Tasks::default(),
             own: Turn::default(),
             programs: Turn::default(),
@@ -73,70 +66,57 @@ impl Identities {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn svid(&self, caller: Caller) -> Option<Arc<Svid>> {
-        self.lock().held.get(&caller).map(|it| it.svid.clone())
+        lock(&self.inner).held.get(&caller).map(|it| it.svid.clone())
     }
 
     pub(super) fn issuers(&self) -> Option<Issuers> {
-        self.lock().verifier.clone()
-    }
-
-    pub(super) fn tasks(&self) -> &Tasks {
-        &self.tasks
+        lock(&self.inner).verifier.clone()
     }
 
     /// Every certificate is to be renewed: managers have another issuer.
     pub(super) fn outdate(&self) {
         let now = Instant::now();
-        self.lock().held.values_mut().for_each(|it| it.renew_at = now);
+        lock(&self.inner)
+            .held
+            .values_mut()
+            .for_each(|it| it.renew_at = now);
     }
 
     /// When the next one is to be renewed.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.lock().held.values().map(|it| it.renew_at).min()
+        lock(&self.inner).held.values().map(|it| it.renew_at).min()
     }
 
     /// Has certificates for these and no others. Whether all have one.
-    pub(super) async fn keep(
-        &self,
-        wanted: BTreeMap<Caller, Party>,
-        worker: &Worker,
-    ) -> Result<bool, CertifyError> {
+    pub(super) async fn keep(&self, wanted: BTreeMap<Caller, Party>) -> anyhow::Result<bool> {
         let now = Instant::now();
         let wanted_count = wanted.len();
         let missing: Vec<(Caller, Party)> = {
-            let mut inner = self.lock();
+            let mut inner = lock(&self.inner);
             inner.held.retain(|caller, _| wanted.contains_key(caller));
             let fresh = |caller: &Caller| inner.held.get(caller).is_some_and(|it| it.renew_at > now);
             wanted.into_iter().filter(|(caller, _)| !fresh(caller)).collect()
         };
         for part in missing.chunks(TASK_KEYS) {
-            let made = self.certify(part, worker, &self.own).await?;
+            let made = self.certify(part, &self.own).await?;
             let renew_at = Instant::now() + WORKLOAD_CERTIFICATE / 2;
             let callers = part.iter().map(|(caller, _)| *caller);
             let made = callers.zip(made).filter_map(|(caller, svid)| {
                 let svid = Arc::new(svid?);
                 Some((caller, Held { svid, renew_at }))
             });
-            self.lock().held.extend(made);
-            self.tasks.set(self.lock().held.values().map(|it| &*it.svid));
+            lock(&self.inner).held.extend(made);
+            self.tasks
+                .set(lock(&self.inner).held.values().map(|it| &*it.svid));
         }
-        Ok(self.lock().held.len() == wanted_count)
+        Ok(lock(&self.inner).held.len() == wanted_count)
     }
 
     /// New keys, each with its certificate; nothing for tasks that the managers do not know here.
-    async fn certify(
-        &self,
-        parties: &[(Caller, Party)],
-        worker: &Worker,
-        turn: &Turn,
-    ) -> Result<Vec<Option<Svid>>, CertifyError> {
-        let keys = parties.iter().map(|_| Key::generate());
-        let keys: Vec<Key> = keys.collect::<Result<_, _>>()?;
+    async fn certify(&self, parties: &[(Caller, Party)], turn: &Turn) -> anyhow::Result<Vec<Option<Svid>>> {
+        let keys: Result<Vec<Key>, _> = parties.iter().map(|_| Key::generate()).collect();
+        let keys = keys.context("a key could not be made")?;
         let asked = parties.iter().zip(&keys).map(|((task, party), key)| TaskKey {
             task_id: task.map_or_else(Vec::new, TaskId::to_wire),
             public_key: key.public(),
@@ -144,19 +124,16 @@ impl Identities {
         });
         let tasks = asked.collect();
         let question = FromProxy::Certify(CertifyTasksRequest { tasks });
-        let (turn, worker) = (turn.clone().lock_owned().await, worker.clone());
+        let (turn, worker) = (turn.clone().lock_owned().await, self.worker.clone());
         let asked = tokio::spawn(async move {
             let _turn = turn;
             worker.ask(question).await
         });
-        let answer = asked.await.map_err(|error| error.to_string()).flatten();
-        let answer = match answer.map_err(CertifyError::Managers)? {
-            ToProxy::Certified(answer) => answer,
-            _ => {
-                return Err(CertifyError::Managers(
-                    "another answer than to what was asked".into(),
-                ));
-            }
+        let answer = asked
+            .await?
+            .map_err(|why| anyhow!("no manager vouches for them: {why}"))?;
+        let ToProxy::Certified(answer) = answer else {
+            bail!("no manager vouches for them: another answer than to what was asked");
         };
         self.trust(answer.issuers)?;
         let made = parties.iter().zip(keys).zip(answer.certificates);
@@ -175,31 +152,25 @@ impl Identities {
     }
 
     /// A key for a program of this task itself, with its certificate.
-    pub(super) async fn for_program(
-        &self,
-        service: String,
-        task: TaskId,
-        worker: &Worker,
-    ) -> Result<Svid, CertifyError> {
+    pub(super) async fn for_program(&self, service: String, task: TaskId) -> anyhow::Result<Svid> {
         let party = (Some(task), Party::Program { service });
-        let mut made = self.certify(&[party], worker, &self.programs).await?;
-        made.pop().flatten().ok_or(CertifyError::Nobody)
+        let made = self.certify(&[party], &self.programs).await?.pop().flatten();
+        made.context("the managers know no such task here, or its service did not ask for keys")
     }
 
     /// Whose certificates count, DER.
     pub(super) fn issuer_ders(&self) -> Vec<Vec<u8>> {
-        self.lock().issuers.iter().map(|(der, _)| der.clone()).collect()
-    }
-
-    /// The trust domain.
-    pub(super) fn cluster(&self) -> ClusterId {
-        self.cluster
+        lock(&self.inner)
+            .issuers
+            .iter()
+            .map(|(der, _)| der.clone())
+            .collect()
     }
 
     /// These issuers count, and for a while those that counted before.
     fn trust(&self, named: Vec<Vec<u8>>) -> Result<(), WorkloadError> {
         let now = Instant::now();
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         let former = std::mem::take(&mut inner.issuers).into_iter();
         let former = former.filter(|(der, _)| !named.contains(der));
         let former = former.map(|(der, until)| (der, Some(until.unwrap_or(now + FORMER))));

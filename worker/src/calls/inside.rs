@@ -1,8 +1,6 @@
 //! The last step of a call: into the called task, and bytes both ways until it ends.
 
 use super::address;
-use super::ready::Sockets;
-use crate::runtime::{Runtime, launched};
 use bulkhead_launcher::twin;
 use bulkhead_proto::TaskId;
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -148,9 +146,9 @@ async fn enter(socket: OwnedFd, (from, to): Way, port: u16) -> io::Result<TcpStr
     Ok(connected)
 }
 
-/// Connects to a port of a task of this node. Its program sees the client's address.
-pub(crate) async fn connect(
-    sockets: &impl Sockets,
+/// Connects to a port of a task of this node. Its program sees the client's address. `socket` gives a new socket of the task's network.
+pub(crate) async fn connect<F: Future<Output = io::Result<OwnedFd>>>(
+    socket: impl Fn() -> F,
     task: TaskId,
     port: u16,
     client: Client,
@@ -169,7 +167,7 @@ pub(crate) async fn connect(
         if !is_open {
             continue;
         }
-        match enter(sockets.socket(task).await?, way, port).await {
+        match enter(socket().await?, way, port).await {
             Ok(connected) => return Ok(connected),
             Err(error) => {
                 let refused = error.kind() == io::ErrorKind::ConnectionRefused;
@@ -183,18 +181,8 @@ pub(crate) async fn connect(
     Err(why.unwrap_or_else(|| io::ErrorKind::ConnectionRefused.into()))
 }
 
-/// A socket for datagrams to a port of a task of this node. Its program sees the client's address.
-pub(super) async fn exchange(
-    runtime: &Runtime,
-    task: TaskId,
-    port: u16,
-    client: Client,
-) -> io::Result<UdpSocket> {
-    let mut sockets = runtime
-        .sockets(launched(task), 1, true)
-        .await
-        .map_err(io::Error::other)?;
-    let socket = sockets.remove(0);
+/// Leads a socket for datagrams, which is of a task's network, to a port of that task. Its program sees the client's address.
+pub(super) fn exchange(socket: OwnedFd, task: TaskId, port: u16, client: Client) -> io::Result<UdpSocket> {
     let own = IpAddr::V4(address::of_task(task));
     // Nothing says whether a program listens with IPv6, so all go the way that nearly all programs take.
     let shown = match client {

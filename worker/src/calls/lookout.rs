@@ -3,8 +3,9 @@
 //!
 //! The worker asks managers for it. Lists are kept for a moment: however often programs ask, managers are asked once a second.
 
+use super::address;
+use super::local_task::LocalTask;
 use super::table::Party;
-use super::{Calls, address};
 use crate::link::Worker;
 use bulkhead_docker::view::{self, Addresses};
 use bulkhead_docker::{Body, Cluster, Failure, Query, look, parts, text};
@@ -102,36 +103,36 @@ impl Lookout {
 /// The cluster for one task.
 struct View<'a> {
     party: &'a Party,
-    task: TaskId,
+    task: &'a Arc<LocalTask>,
     seat: &'a Arc<OwnedSemaphorePermit>,
-    lookout: &'a Arc<Lookout>,
 }
 
 impl View<'_> {
     /// What is new enough. What was asked goes on when who wanted it leaves, and keeps its seat until then.
     async fn seen(&self, kind: Kind) -> Result<Arc<Answer>, Failure> {
-        let (task, seat, lookout) = (self.task, self.seat.clone(), self.lookout.clone());
+        let (task, seat) = (self.task.clone(), self.seat.clone());
         let asked = tokio::spawn(async move {
             let _seat = seat;
-            lookout.fetch(task, kind).await
+            task.calls.lookout.fetch(task.id, kind).await
         });
-        let heard = asked.await.map_err(|error| error.to_string());
-        heard
-            .flatten()
-            .map_err(|why| (StatusCode::SERVICE_UNAVAILABLE, why))
+        asked.await.map_err(unavailable)?.map_err(unavailable)
     }
 
     async fn status(&self) -> Result<ClusterStatus, Failure> {
         match &*self.seen(Kind::Cluster).await? {
             Answer::Status(status) => Ok(status.clone()),
-            _ => Err((StatusCode::SERVICE_UNAVAILABLE, OTHER.to_owned())),
+            Answer::List(_) => Err(unavailable(OTHER)),
         }
     }
 }
 
+fn unavailable(why: impl ToString) -> Failure {
+    (StatusCode::SERVICE_UNAVAILABLE, why.to_string())
+}
+
 impl Addresses for View<'_> {
     fn service(&self, name: &str) -> Option<Ipv4Addr> {
-        self.party.names().get(name).copied()
+        self.party.names.get(name).copied()
     }
 
     fn task(&self, id: &[u8]) -> Option<Ipv4Addr> {
@@ -149,16 +150,11 @@ impl Cluster for View<'_> {
             Kind::Node => self.status().await?,
             _ => ClusterStatus::default(),
         };
-        match &*self.seen(kind).await? {
-            Answer::List(all) => {
-                let shown = all
-                    .objects
-                    .iter()
-                    .filter_map(|it| view::object(it, &status, self));
-                Ok(shown.collect())
-            }
-            Answer::Status(_) => Err((StatusCode::SERVICE_UNAVAILABLE, OTHER.to_owned())),
-        }
+        let Answer::List(all) = &*self.seen(kind).await? else {
+            return Err(unavailable(OTHER));
+        };
+        let objects = all.objects.iter();
+        Ok(objects.filter_map(|it| view::object(it, &status, self)).collect())
     }
 
     async fn info(&self) -> Result<Value, Failure> {
@@ -168,35 +164,27 @@ impl Cluster for View<'_> {
 }
 
 /// Answers a program of a task that may look. Each answer is by the table as it is then.
-pub(super) async fn serve(client: TcpStream, task: TaskId, seat: Arc<OwnedSemaphorePermit>, calls: &Calls) {
-    let answer = |request| {
-        let (table, seat) = (calls.table(), &seat);
-        async move {
-            let gone = || (StatusCode::FORBIDDEN, "this task may no longer look".to_owned());
-            let view = View {
-                party: table.parties.get(&task).ok_or_else(gone)?,
-                task,
-                seat,
-                lookout: &calls.lookout,
-            };
-            answer(&view, request).await
-        }
-    };
-    bulkhead_docker::serve(client, answer).await;
+pub(super) async fn serve(client: TcpStream, task: &Arc<LocalTask>, seat: Arc<OwnedSemaphorePermit>) {
+    bulkhead_docker::serve(client, |request| answer(task, &seat, request)).await;
 }
 
-async fn answer(view: &View<'_>, request: Request<Incoming>) -> Result<(StatusCode, Body), Failure> {
+async fn answer(
+    task: &Arc<LocalTask>,
+    seat: &Arc<OwnedSemaphorePermit>,
+    request: Request<Incoming>,
+) -> Result<(StatusCode, Body), Failure> {
+    let table = task.calls.table();
+    let gone = || (StatusCode::FORBIDDEN, "this task may no longer look".to_owned());
+    let party = table.parties.get(&task.id).ok_or_else(gone)?;
     if ![Method::GET, Method::HEAD].contains(request.method()) {
         let why = "tasks look at the cluster, and change nothing";
         return Err((StatusCode::FORBIDDEN, why.to_owned()));
     }
     let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
     if parts(path)[..] == ["_ping"] {
-        return Ok((
-            StatusCode::OK,
-            Full::new(Bytes::from_static(b"OK")).boxed_unsync(),
-        ));
+        let pong = Full::new(Bytes::from_static(b"OK"));
+        return Ok((StatusCode::OK, pong.boxed_unsync()));
     }
-    let answer = look(view, path, &Query::of(query)).await?;
+    let answer = look(&View { party, task, seat }, path, &Query::of(query)).await?;
     Ok((StatusCode::OK, text(&answer)))
 }

@@ -3,17 +3,17 @@
 //! A program gets an address of the task's own network for each name, so that what it connects to says which name it meant. The rule is
 //! about the name, whatever that leads to by now; where it leads to a node, nobody is called.
 
+use super::address;
 use super::table::Party;
 use super::way_out::WayOut;
-use super::{address, lookout};
+use crate::lock;
 use bulkhead_proto::egress::{self, Egress, Host};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 /// Names that one task has asked for, besides those that its service names. Of more the oldest are forgotten; a program connects soon after
@@ -23,12 +23,8 @@ const LEARNED: usize = 4_096;
 const CONNECT: Duration = Duration::from_secs(3);
 
 /// What one task has asked for, besides what its service names.
-#[derive(Debug)]
-pub(super) struct Outside {
-    learned: Mutex<Learned>,
-    /// One for each connection on which its programs look at the cluster.
-    seats: Arc<Semaphore>,
-}
+#[derive(Debug, Default)]
+pub(super) struct Outside(Mutex<Learned>);
 
 /// Names by the addresses that the task knows them by.
 #[derive(Debug, Default)]
@@ -37,38 +33,20 @@ struct Learned {
     oldest_first: VecDeque<Ipv4Addr>,
 }
 
-impl Default for Outside {
-    fn default() -> Self {
-        Self {
-            learned: Mutex::default(),
-            seats: Arc::new(Semaphore::new(lookout::CONNECTIONS)),
-        }
-    }
-}
-
 impl Outside {
-    /// Room for another connection on which it looks at the cluster, if there is any.
-    pub(super) fn seat(&self) -> Option<Arc<OwnedSemaphorePermit>> {
-        self.seats.clone().try_acquire_owned().ok().map(Arc::new)
-    }
-
-    fn learned(&self) -> MutexGuard<'_, Learned> {
-        self.learned.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The address of a name in small letters: of a service that the task calls, or of a place outside that it may call.
     pub(super) fn address(&self, party: &Party, name: &str) -> Option<Ipv4Addr> {
-        if let Some(known) = party.names().get(name) {
+        if let Some(known) = party.names.get(name) {
             return Some(*known);
         }
         let may = party.egress.iter().any(|it| it.host.has_name(name));
         if !may || !matches!(name.parse(), Ok(Host::Name(_))) {
             return None;
         }
-        let mut learned = self.learned();
+        let mut learned = lock(&self.0);
         let of_another = |at: Ipv4Addr| {
             let known = learned.names.get(&at).is_some_and(|it| it != name);
-            known || party.names().values().any(|it| *it == at)
+            known || party.name_at(at).is_some()
         };
         let at = address::of_name(name, of_another);
         if learned.names.insert(at, name.to_owned()).is_none() {
@@ -84,9 +62,8 @@ impl Outside {
 
     /// The name that was given this address in the task.
     pub(super) fn name(&self, party: &Party, at: Ipv4Addr) -> Option<String> {
-        let known = party.names().iter().find(|(_, known)| **known == at);
-        let known = known.map(|(name, _)| name.clone());
-        known.or_else(|| self.learned().names.get(&at).cloned())
+        let known = party.name_at(at).cloned();
+        known.or_else(|| lock(&self.0).names.get(&at).cloned())
     }
 
     /// The name or address outside that the task means, where it may call that.
@@ -94,15 +71,9 @@ impl Outside {
         let name = self.name(party, *to.ip());
         let on_port = |it: &&Egress| it.port == 0 || it.port == to.port();
         let mut places = party.egress.iter().filter(on_port);
-        let is_service = |name: &str| {
-            party
-                .calls
-                .iter()
-                .any(|it| it.service == name || it.alias == name)
-        };
         match name {
             // A service is none outside, whatever else has its name there.
-            Some(name) if is_service(&name) => None,
+            Some(name) if party.call_of(&name).is_some() => None,
             Some(name) => places.any(|it| it.host.has_name(&name)).then_some(name),
             None if egress::TASKS.has_address(*to.ip()) => None,
             None => places
@@ -125,12 +96,12 @@ pub(super) async fn connect(
     if !found.as_ref().is_err_and(is_inward)
         && let Some(stream) = way.connect(host, port).await?
     {
-        return lively(stream);
+        return Ok(lively(stream));
     }
     let mut last = io::Error::from(io::ErrorKind::NotFound);
     for address in found? {
         match timeout(CONNECT, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => return lively(stream),
+            Ok(Ok(stream)) => return Ok(lively(stream)),
             Ok(Err(error)) => last = error,
             Err(_elapsed) => last = io::ErrorKind::TimedOut.into(),
         }
@@ -139,10 +110,10 @@ pub(super) async fn connect(
 }
 
 /// A connection without delays, whose dead end is found.
-fn lively(stream: TcpStream) -> io::Result<TcpStream> {
+fn lively(stream: TcpStream) -> TcpStream {
     let _ = stream.set_nodelay(true); // a failure costs speed only
     let _ = rustix::net::sockopt::set_socket_keepalive(&stream, true); // a dead end is found later
-    Ok(stream)
+    stream
 }
 
 /// A socket for datagrams to such a place. Of several addresses it is the first: nothing says whether one answers.
@@ -165,13 +136,9 @@ async fn addresses(host: &str, port: u16, nodes: &BTreeSet<IpAddr>) -> io::Resul
         let ip = address.ip().to_canonical();
         egress::is_inward(ip) || nodes.contains(&ip) || is_own(*address)
     };
-    match found.is_empty() || found.iter().any(is_inward) {
-        true => Err(io::Error::new(
-            io::ErrorKind::PermissionDenied,
-            "it is not outside",
-        )),
-        false => Ok(found),
-    }
+    let is_outside = !found.is_empty() && !found.iter().any(is_inward);
+    let refused = || io::Error::new(io::ErrorKind::PermissionDenied, "it is not outside");
+    is_outside.then_some(found).ok_or_else(refused)
 }
 
 fn any(like: SocketAddr) -> IpAddr {
@@ -260,7 +227,7 @@ mod tests {
             known.address(&web, &format!("n{n}.a.org")).expect("known");
         }
         assert_eq!(known.host(&web, SocketAddrV4::new(first, 80)), None);
-        let learned = known.learned.lock().expect("whole");
+        let learned = lock(&known.0);
         assert_eq!(
             (learned.names.len(), learned.oldest_first.len()),
             (LEARNED, LEARNED)

@@ -1,12 +1,13 @@
 //! What passed through this node, and what was refused: who called whom, how often and for how long. Counts begin with the proxy.
 
 use super::table::Party;
+use crate::lock;
 use bulkhead_launcher::message::{Destination, RefusedCall};
 use bulkhead_proto::wire::SeenCall;
 use bulkhead_proto::{TaskId, limits, policy};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -49,21 +50,21 @@ impl Edge {
 
 #[derive(Debug, Default)]
 struct Count {
-    passed: u64,
-    refused: u64,
-    unlisted: u64,
-    open: u32,
+    /// The counters, as managers are told them.
+    calls: SeenCall,
     lasted: Duration,
     last: Option<Instant>,
-    reference: String,
 }
 
-/// Calls of a task that the kernel refused, by where they went.
-type InVain = BTreeMap<(TaskId, Destination, bool), u64>;
+/// How many calls of one task the kernel refused, by where they went and whether they were datagrams.
+type InVain = BTreeMap<(Destination, bool), u64>;
 
 /// All of it. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Seen(Arc<Mutex<(BTreeMap<Edge, Count>, InVain)>>);
+pub(super) struct Seen {
+    edges: Arc<Mutex<BTreeMap<Edge, Count>>>,
+    in_vain: Arc<Mutex<BTreeMap<TaskId, InVain>>>,
+}
 
 /// A call under way. It has ended when this is dropped.
 #[derive(Debug)]
@@ -77,40 +78,29 @@ impl Drop for Open {
     fn drop(&mut self) {
         let lasted = self.since.elapsed();
         self.seen.change(&self.edge, |count| {
-            count.open = count.open.saturating_sub(1);
+            count.calls.open = count.calls.open.saturating_sub(1);
             count.lasted += lasted;
         });
     }
 }
 
 impl Seen {
-    fn lock(&self) -> MutexGuard<'_, (BTreeMap<Edge, Count>, InVain)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn change(&self, edge: &Edge, change: impl FnOnce(&mut Count)) {
-        let (edges, _) = &mut *self.lock();
+        let mut edges = lock(&self.edges);
         if let Some(count) = edges.get_mut(edge) {
             return change(count);
         }
         let mut edge = edge.clone();
-        if !edge.request.is_empty() {
-            let first = edge.of(String::new());
-            let same =
-                |it: &&Edge| (&it.caller, &it.called, it.port) == (&edge.caller, &edge.called, edge.port);
-            if edges
-                .range(first..)
-                .map(|(known, _)| known)
-                .take_while(same)
-                .count()
-                > SHAPES
-            {
-                edge.request = OTHERS.into();
-            }
+        let first = edge.of(String::new());
+        let is_alike =
+            |it: &Edge| (&it.caller, &it.called, it.port) == (&edge.caller, &edge.called, edge.port);
+        let alike = edges.range(first..).take_while(|(known, _)| is_alike(known));
+        if !edge.request.is_empty() && alike.count() > SHAPES {
+            edge.request = OTHERS.into();
         }
         if edges.len() >= limits::SEEN_CALLS && !edges.contains_key(&edge) {
             // Whoever calls many places must not hide what others do.
-            let over = edges.iter().filter(|(_, it)| it.open == 0);
+            let over = edges.iter().filter(|(_, it)| it.calls.open == 0);
             let oldest = over.min_by_key(|(_, it)| it.last).map(|(edge, _)| edge.clone());
             if let Some(oldest) = oldest {
                 edges.remove(&oldest);
@@ -122,9 +112,9 @@ impl Seen {
     /// A call is let through. `listed`: by a permission, or since nothing judges it.
     pub(super) fn begin(&self, edge: Edge, listed: bool) -> Open {
         self.change(&edge, |count| {
-            count.passed += 1;
-            count.unlisted += u64::from(!listed);
-            count.open += 1;
+            count.calls.passed += 1;
+            count.calls.unlisted += u64::from(!listed);
+            count.calls.open += 1;
             count.last = Some(Instant::now());
         });
         let (seen, since) = (self.clone(), Instant::now());
@@ -133,39 +123,34 @@ impl Seen {
 
     /// The policy of a service is another one: what the one before would have refused says nothing of it.
     pub(super) fn judged_anew(&self, service: &str) {
-        let (edges, _) = &mut *self.lock();
+        let mut edges = lock(&self.edges);
         let of_it = edges.iter_mut().filter(|(edge, _)| edge.called == service);
-        of_it.for_each(|(_, count)| count.unlisted = 0);
+        of_it.for_each(|(_, count)| count.calls.unlisted = 0);
     }
 
     /// Calls were refused. `reference`: what the caller was told, to find it by.
     pub(super) fn refused(&self, edge: &Edge, calls: u64, reference: &str) {
         self.change(edge, |count| {
-            count.refused += calls;
+            count.calls.refused += calls;
             count.last = Some(Instant::now());
-            reference.clone_into(&mut count.reference);
+            reference.clone_into(&mut count.calls.reference);
         });
     }
 
     /// What the kernel refused to a task since it began.
     pub(super) fn in_vain(&self, task: TaskId, party: &Party, refused: &[RefusedCall]) {
-        let is_known = |place, datagrams| {
-            refused
-                .iter()
-                .any(|it| (it.place, it.datagrams) == (place, datagrams))
-        };
-        self.lock()
-            .1
-            .retain(|(of, place, datagrams), _| *of != task || is_known(*place, *datagrams));
+        let now = refused.iter().map(|it| ((it.place, it.datagrams), it.count));
+        let before = lock(&self.in_vain)
+            .insert(task, now.collect())
+            .unwrap_or_default();
         for it in refused {
-            let key = (task, it.place, it.datagrams);
-            let known = self.lock().1.insert(key, it.count).unwrap_or(0);
+            let known = before.get(&(it.place, it.datagrams)).copied().unwrap_or(0);
             let new = it.count.checked_sub(known).unwrap_or(it.count);
             if new > 0 {
-                let name = party.names().iter().find(|(_, at)| **at == it.place.address);
+                let name = party.name_at(it.place.address).cloned();
                 let edge = Edge {
                     caller: party.service.clone(),
-                    called: name.map_or_else(|| shown(it.place.address), |(name, _)| name.clone()),
+                    called: name.unwrap_or_else(|| shown(it.place.address)),
                     port: it.place.port,
                     request: if it.datagrams { "UDP".into() } else { String::new() },
                 };
@@ -176,7 +161,7 @@ impl Seen {
 
     /// Forgets the tasks that are gone, not what they did.
     pub(super) fn retain(&self, is_there: impl Fn(TaskId) -> bool) {
-        self.lock().1.retain(|(task, ..), _| is_there(*task));
+        lock(&self.in_vain).retain(|task, _| is_there(*task));
     }
 
     /// As managers are told.
@@ -187,15 +172,11 @@ impl Seen {
             called: edge.called.clone(),
             port: edge.port.into(),
             request: edge.request.clone(),
-            passed: count.passed,
-            refused: count.refused,
-            unlisted: count.unlisted,
-            open: count.open,
             lasted_ms: millis(count.lasted),
             last_ms_ago: millis(count.last.map(|it| it.elapsed()).unwrap_or_default()),
-            reference: count.reference.clone(),
+            ..count.calls.clone()
         };
-        self.lock().0.iter().map(one).collect()
+        lock(&self.edges).iter().map(one).collect()
     }
 }
 

@@ -1,12 +1,16 @@
 //! One call to one of several replicas: the least busy one that takes it.
 
 use super::between::Stream;
-use super::entered::Entered;
-use super::inside::{self, End as _, Visitor};
+use super::entered::{Entered, Socket, until};
+use super::inside::{self, Client, End as _, Visitor};
+use super::{Calls, address, datagrams};
+use crate::lock;
 use crate::proxy::balancer::{Backend, Balancer};
 use bulkhead_proto::TaskId;
+use bulkhead_proto::port::HostPort;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::net::SocketAddrV4;
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -21,92 +25,124 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Who calls.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Origin {
-    /// A task of this node.
-    Task(TaskId),
+    /// A task of this node, and what it called.
+    Task { task: TaskId, to: SocketAddrV4 },
     /// Somebody outside of the cluster, by a published port.
     Outside(Visitor),
 }
 
-impl Origin {
-    /// The task, if it is one.
-    pub(super) fn task(self) -> Option<TaskId> {
-        match self {
-            Origin::Task(task) => Some(task),
-            Origin::Outside(_) => None,
-        }
-    }
-}
-
 /// A replica's end of a call.
-#[derive(Debug)]
-pub(crate) enum Reached<S> {
+enum Reached<S> {
     /// It runs on this node.
     Here(Entered<S>),
     /// It runs on another one.
     There(Stream),
 }
 
-/// Finds a replica that takes a call. It counts as busy with that until what is given back first is dropped.
-///
-/// # Errors
-/// Why the last replica did not take it.
-pub(super) async fn find<S, R: Future<Output = io::Result<Reached<S>>>>(
-    balancer: &Mutex<Balancer>,
-    reach: impl Fn(Backend) -> R,
-) -> Result<(Taken<'_>, Reached<S>), io::ErrorKind> {
-    let replicas = lock(balancer).len();
-    let (mut tried, mut last) = (Vec::new(), io::ErrorKind::NotFound);
-    for _ in 0..replicas.clamp(*TRIES.start(), *TRIES.end()) {
-        let Some(backend) = lock(balancer).take(&tried) else {
-            break;
-        };
-        let taken = Taken { balancer, backend };
-        let error = match timeout(CONNECT, reach(backend)).await {
-            Ok(Ok(reached)) => return Ok((taken, reached)),
-            Ok(Err(error)) => error,
-            Err(_elapsed) => io::ErrorKind::TimedOut.into(),
-        };
-        tracing::debug!(task.id = %backend.task, %error, "a replica does not answer");
-        lock(balancer).failed(backend);
-        tried.push(backend);
-        last = error.kind();
-        match last {
-            io::ErrorKind::ConnectionRefused if replicas == 1 => break, // nobody listens there
-            io::ErrorKind::ConnectionRefused => {}
-            // Its node may hear a moment later that it may be called, or have no certificate for it yet.
-            _ => sleep(PAUSE).await,
+impl Calls {
+    /// Connects a client to a replica and carries what they say, to its end or until it is forbidden. Where no replica takes it, the client is
+    /// told that the connection broke off, and the error says why the last one did not.
+    pub(crate) async fn connect(
+        &self,
+        mut client: TcpStream,
+        from: Origin,
+        balancer: &Mutex<Balancer>,
+    ) -> Result<(), io::ErrorKind> {
+        let _ = client.set_nodelay(true); // a failure costs speed only
+        let (_taken, reached) = self
+            .find::<TcpStream>(from, balancer)
+            .await
+            .inspect_err(|_| client.break_off())?;
+        match reached {
+            Reached::Here(entered) => entered.carry(client).await,
+            Reached::There(mut server) => inside::carry(&mut client, &mut server, self.forbidden(from)).await,
         }
+        Ok(())
     }
-    Err(last)
-}
 
-/// Connects a client to a replica and carries what they say, to its end or until it is `forbidden`. Where no replica takes it, the client is
-/// told that the connection broke off.
-///
-/// # Errors
-/// As [`find`].
-pub(crate) async fn spread<R: Future<Output = io::Result<Reached<TcpStream>>>>(
-    mut client: TcpStream,
-    balancer: &Mutex<Balancer>,
-    reach: impl Fn(Backend) -> R,
-    forbidden: impl Future<Output = ()>,
-) -> Result<(), io::ErrorKind> {
-    let _ = client.set_nodelay(true); // a failure costs speed only
-    match find(balancer, reach).await {
-        Ok((_taken, Reached::Here(entered))) => entered.carry(client).await,
-        Ok((_taken, Reached::There(mut server))) => {
-            inside::carry(&mut client, &mut server, forbidden).await;
-        }
-        Err(error) => {
-            client.break_off();
-            return Err(error);
+    /// The same for an exchange of datagrams.
+    pub(super) async fn exchange(
+        &self,
+        mut client: impl datagrams::End,
+        from: Origin,
+        balancer: &Mutex<Balancer>,
+    ) -> io::Result<()> {
+        let (_taken, reached) = self.find(from, balancer).await?;
+        match reached {
+            Reached::Here(entered) => entered.exchange(&mut client).await,
+            Reached::There(stream) => {
+                datagrams::carry(&mut client, &mut datagrams::far(stream), self.forbidden(from)).await
+            }
         }
     }
-    Ok(())
+
+    /// Waits until a task may no longer call where it did. Clients outside are judged by the called task's node alone.
+    async fn forbidden(&self, from: Origin) {
+        match from {
+            Origin::Task { task, to } => {
+                until(self.table.subscribe(), |it| it.called(task, to).is_none()).await
+            }
+            Origin::Outside(_) => std::future::pending().await,
+        }
+    }
+
+    /// Calls a replica. One on this node is reached without leaving it.
+    async fn reach<S: Socket>(&self, from: Origin, called: Backend) -> io::Result<Reached<S>> {
+        let port = match from {
+            Origin::Task { to, .. } => to.port(),
+            Origin::Outside(_) => called.port,
+        };
+        if let Some(at) = called.at {
+            let stream = self.call_node(from, called.task, at, HostPort::new(port, S::UDP));
+            return stream.await.map(Reached::There);
+        }
+        let table = self.table();
+        let (service, client) = match from {
+            Origin::Outside(visitor) => (None, visitor.into()),
+            Origin::Task { task, .. } => (
+                Some(&*table.party(task)?.service),
+                Client::Task(address::of_task(task)),
+            ),
+        };
+        let entered = self.enter(service, client, called.task, port).await;
+        entered.map(Reached::Here)
+    }
+
+    /// Finds a replica that takes a call. It counts as busy with that until what is given back first is dropped.
+    async fn find<'a, S: Socket>(
+        &self,
+        from: Origin,
+        balancer: &'a Mutex<Balancer>,
+    ) -> Result<(Taken<'a>, Reached<S>), io::ErrorKind> {
+        let replicas = lock(balancer).len();
+        let (mut tried, mut last) = (Vec::new(), io::ErrorKind::NotFound);
+        for _ in 0..replicas.clamp(*TRIES.start(), *TRIES.end()) {
+            let Some(backend) = lock(balancer).take(&tried) else {
+                break;
+            };
+            let taken = Taken { balancer, backend };
+            let error = match timeout(CONNECT, self.reach(from, backend)).await {
+                Ok(Ok(reached)) => return Ok((taken, reached)),
+                Ok(Err(error)) => error,
+                Err(_elapsed) => io::ErrorKind::TimedOut.into(),
+            };
+            tracing::debug!(task.id = %backend.task, %error, "a replica does not answer");
+            lock(balancer).failed(backend);
+            tried.push(backend);
+            last = error.kind();
+            match last {
+                io::ErrorKind::ConnectionRefused if replicas == 1 => break, // nobody listens there
+                io::ErrorKind::ConnectionRefused => {}
+                // Its node may hear a moment later that it may be called, or have no certificate for it yet.
+                _ => sleep(PAUSE).await,
+            }
+        }
+        Err(last)
+    }
 }
 
 /// A replica that has one call more. It is given back however that ends.
-pub(super) struct Taken<'a> {
+struct Taken<'a> {
     balancer: &'a Mutex<Balancer>,
     backend: Backend,
 }
@@ -115,9 +151,4 @@ impl Drop for Taken<'_> {
     fn drop(&mut self) {
         lock(self.balancer).give_back(self.backend);
     }
-}
-
-/// The balancer is whole after each of its calls, so a panic elsewhere does not spoil it.
-pub(crate) fn lock(balancer: &Mutex<Balancer>) -> MutexGuard<'_, Balancer> {
-    balancer.lock().unwrap_or_else(PoisonError::into_inner)
 }

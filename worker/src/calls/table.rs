@@ -39,15 +39,12 @@ pub(crate) type Services = BTreeMap<String, Called>;
 /// Reads that; what is malformed is left out.
 pub(crate) fn services(told: &CalledServices) -> Services {
     let one = |it: &CalledService| {
+        let known = it.known.iter();
         let called = Called {
             say: Say::new(&it.callers, it.policy.as_ref()),
             here: it.here.iter().cloned().collect(),
             tasks: tasks(&it.tasks).collect(),
-            known: it
-                .known
-                .iter()
-                .map(|it| (it.service.clone(), it.names.clone()))
-                .collect(),
+            known: known.map(|it| (it.service.clone(), it.names.clone())).collect(),
         };
         (it.name.clone(), called)
     };
@@ -81,40 +78,32 @@ pub(crate) struct Party {
     pub sites: BTreeMap<u16, Option<Site>>,
     /// The ports of hosts by which it is called.
     entries: BTreeSet<u32>,
-    /// The names that it knows from the beginning, with their addresses.
-    names: BTreeMap<String, Ipv4Addr>,
+    /// The names that it knows from the beginning, of services and of places outside, with their addresses.
+    pub names: BTreeMap<String, Ipv4Addr>,
 }
 
 impl Party {
     /// A task of the service of this name with this spec. Places outside that are malformed are left out: it cannot call them.
     pub(crate) fn new(service: &str, spec: &ServiceSpec, services: &Services) -> Self {
-        let calls: Vec<Call> = spec
-            .calls
-            .iter()
-            .cloned()
-            .chain(of_networks(service, services))
-            .collect();
+        let mut calls = spec.calls.clone();
+        calls.extend(of_networks(service, services));
         let egress: Vec<Egress> = spec.egress.iter().filter_map(|it| it.try_into().ok()).collect();
         let hosts = egress.iter().filter_map(|it| match &it.host {
             Host::Name(name) => Some(name.as_str()),
             Host::Any | Host::Below(_) | Host::Network(..) => None,
         });
-        let services = calls.iter().flat_map(names_of);
+        let lookout = spec.sees_cluster.then_some(LOOKOUT.0);
+        let names = calls.iter().flat_map(names_of).chain(hosts).chain(lookout);
         let everywhere = spec
             .ports
             .iter()
             .filter(|it| it.mode() == PublishMode::Unspecified);
+        let published = everywhere.filter_map(|it| Some(HostPort::new(it.target.try_into().ok()?, it.udp)));
         Party {
             service: service.to_owned(),
-            names: address::of_names(
-                services
-                    .chain(hosts)
-                    .chain(spec.sees_cluster.then_some(LOOKOUT.0)),
-            ),
+            names: address::of_names(names),
             calls,
-            published: everywhere
-                .filter_map(|it| Some(HostPort::new(it.target.try_into().ok()?, it.udp)))
-                .collect(),
+            published: published.collect(),
             workload_api: spec.workload_api,
             sees_cluster: spec.sees_cluster,
             sites: BTreeMap::new(),
@@ -123,47 +112,50 @@ impl Party {
         }
     }
 
-    /// The names that it knows from the beginning: of services, and of places outside.
-    pub(crate) fn names(&self) -> &BTreeMap<String, Ipv4Addr> {
-        &self.names
+    /// Which of those names has this address.
+    pub(crate) fn name_at(&self, at: Ipv4Addr) -> Option<&String> {
+        self.names
+            .iter()
+            .find_map(|(name, it)| (*it == at).then_some(name))
+    }
+
+    /// The service that it calls by this name.
+    pub(crate) fn call_of(&self, name: &str) -> Option<&Call> {
+        self.calls
+            .iter()
+            .find(|it| names_of(it).any(|known| known == name))
     }
 
     /// Where its calls are answered now. Of places outside that are many, each address counts: the node judges the call.
     pub(crate) fn open(&self, services: &Services) -> Vec<Destination> {
-        let answered = |call: &&Call| {
-            let called = services.get(&call.service);
-            called.is_some_and(|it| it.here.contains(&self.service) && !it.tasks.is_empty())
-        };
-        let answered = || self.calls.iter().filter(answered);
-        let port = |call: &Call| u16::try_from(call.port).unwrap_or(0);
-        let inside = answered().flat_map(|call| {
-            names_of(call).map(move |name| Destination {
-                address: self.names[name],
-                port: port(call),
-            })
+        let at = |address, port| Destination { address, port };
+        let lookout = self.sees_cluster.then(|| at(self.names[LOOKOUT.0], LOOKOUT.1));
+        let outside = self.egress.iter().map(|it| match &it.host {
+            Host::Name(name) => at(self.names[name], it.port),
+            Host::Network(address, 32) => at(*address, it.port),
+            Host::Any | Host::Below(_) | Host::Network(..) => at(Ipv4Addr::UNSPECIFIED, it.port),
         });
-        let tasks = answered().flat_map(|call| {
-            services[&call.service].tasks.keys().map(move |task| Destination {
-                address: address::of_task(*task),
-                port: port(call),
-            })
-        });
-        let outside = self.egress.iter().map(|it| Destination {
-            address: match &it.host {
-                Host::Name(name) => self.names[name],
-                Host::Network(address, 32) => *address,
-                Host::Any | Host::Below(_) | Host::Network(..) => Ipv4Addr::UNSPECIFIED,
-            },
-            port: it.port,
-        });
-        let lookout = self.sees_cluster.then(|| Destination {
-            address: self.names[LOOKOUT.0],
-            port: LOOKOUT.1,
-        });
+        let (mut by_name, mut tasks) = (Vec::new(), Vec::new());
+        for call in &self.calls {
+            if let Some(called) = self.may_call(call, services).filter(|it| !it.tasks.is_empty()) {
+                let port = u16::try_from(call.port).unwrap_or(0);
+                by_name.extend(names_of(call).map(|name| at(self.names[name], port)));
+                let addresses = called.tasks.keys().map(|task| address::of_task(*task));
+                tasks.push(addresses.map(move |address| at(address, port)));
+            }
+        }
         let mut known = BTreeSet::new();
-        let all = lookout.into_iter().chain(outside).chain(inside).chain(tasks);
-        let all = all.filter(|it| known.insert(*it));
-        all.take(MAX_DESTINATIONS).collect()
+        let all = lookout.into_iter().chain(outside).chain(by_name);
+        let all = all.chain(tasks.into_iter().flatten());
+        all.filter(|it| known.insert(*it))
+            .take(MAX_DESTINATIONS)
+            .collect()
+    }
+
+    /// The service of one of its calls, if that lets it.
+    fn may_call<'a>(&self, call: &Call, services: &'a Services) -> Option<&'a Called> {
+        let called = services.get(&call.service)?;
+        called.here.contains(&self.service).then_some(called)
     }
 }
 
@@ -235,11 +227,9 @@ impl Table {
             Some((task, party))
         };
         let parties: BTreeMap<_, _> = carried.tasks.iter().filter_map(party).collect();
-        let published = carried.published.iter();
-        let nodes = published.clone().flat_map(|it| &it.nodes);
-        let mut published = published
-            .flat_map(|it| &it.services)
-            .flat_map(|it| tasks(&it.tasks));
+        let nodes = carried.published.iter().flat_map(|it| &it.nodes);
+        let published = carried.published.iter().flat_map(|it| &it.services);
+        let mut published = published.flat_map(|it| tasks(&it.tasks));
         Self {
             services,
             nodes: nodes.filter_map(|it| it.parse().ok()).collect(),
@@ -248,16 +238,21 @@ impl Table {
         }
     }
 
+    /// A task of this node; an error where it ended a moment ago.
+    pub(crate) fn party(&self, task: TaskId) -> io::Result<&Party> {
+        Ok(self.parties.get(&task).ok_or(io::ErrorKind::NotConnected)?)
+    }
+
     /// Whom a task means by an address and port, where it may call that.
     pub(crate) fn called(&self, caller: TaskId, to: SocketAddrV4) -> Option<Meant<'_>> {
         let party = self.parties.get(&caller)?;
         let on_port = |it: &&Call| it.port == 0 || it.port == u32::from(to.port());
         party.calls.iter().filter(on_port).find_map(|call| {
-            let service = &call.service;
+            let (service, called) = (&call.service, party.may_call(call, &self.services)?);
             if names_of(call).any(|name| party.names[name] == *to.ip()) {
-                return self.may_call(party, call).map(|_| Meant { service, only: None });
+                return Some(Meant { service, only: None });
             }
-            let mut tasks = self.may_call(party, call)?.tasks.iter();
+            let mut tasks = called.tasks.iter();
             let (task, at) = tasks.find(|(task, _)| address::of_task(**task) == *to.ip())?;
             let only = Some(self.backend(*task, *at));
             Some(Meant { service, only })
@@ -270,21 +265,10 @@ impl Table {
         party.is_some_and(|it| (it.names[LOOKOUT.0], LOOKOUT.1) == (*to.ip(), to.port()))
     }
 
-    fn may_call(&self, party: &Party, call: &Call) -> Option<&Called> {
-        let called = self.services.get(&call.service)?;
-        called.here.contains(&party.service).then_some(called)
-    }
-
     /// The addresses of the tasks of a service that a task calls by this name.
     pub(crate) fn tasks_of(&self, caller: TaskId, name: &str) -> Vec<Ipv4Addr> {
         let party = self.parties.get(&caller);
-        let called = party.and_then(|party| {
-            let call = party
-                .calls
-                .iter()
-                .find(|it| names_of(it).any(|known| known == name))?;
-            self.may_call(party, call)
-        });
+        let called = party.and_then(|party| party.may_call(party.call_of(name)?, &self.services));
         let tasks = called.into_iter().flat_map(|it| it.tasks.keys());
         tasks.map(|task| address::of_task(*task)).collect()
     }
@@ -309,19 +293,6 @@ impl Table {
         }
     }
 
-    /// Whether the called task's service lets the request, or would if its policy were not in audit.
-    pub(crate) fn would_let(
-        &self,
-        caller: &str,
-        called: TaskId,
-        place: &str,
-        method: &str,
-        resource: &[u8],
-    ) -> bool {
-        self.say(called)
-            .is_some_and(|it| it.would_let(caller, place, method, resource))
-    }
-
     /// Services that say something else of their callers than in a table before.
     pub(crate) fn judging_anew<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a str> {
         let changed = |(name, it): &(&String, &Called)| {
@@ -331,7 +302,8 @@ impl Table {
         self.services.iter().filter(changed).map(|(name, _)| &**name)
     }
 
-    fn say(&self, called: TaskId) -> Option<&Say> {
+    /// What the service of a task of this node says of its callers.
+    pub(crate) fn say(&self, called: TaskId) -> Option<&Say> {
         let service = &self.parties.get(&called)?.service;
         self.services.get(service).map(|it| &it.say)
     }
@@ -438,7 +410,7 @@ mod tests {
         let table = table();
         let web = &table.parties[&task(1)];
         let called = |name: &str, port| {
-            let to = SocketAddrV4::new(web.names()[name], port);
+            let to = SocketAddrV4::new(web.names[name], port);
             table.called(task(1), to).map(|it| it.service)
         };
         assert_eq!(called("api", 8_080), Some("api"));
@@ -451,14 +423,14 @@ mod tests {
         for (name, port) in [("api", 22), ("db", 5_432), ("nobody", 80), ("a.org", 443)] {
             assert_eq!(called(name, port), None, "{name}:{port}");
         }
-        let api = SocketAddrV4::new(web.names()["api"], 8_080);
+        let api = SocketAddrV4::new(web.names["api"], 8_080);
         assert_eq!(table.called(task(2), api), None);
         let place = |address, port| Destination { address, port };
         let open = [
-            place(web.names()["a.org"], 443),
+            place(web.names["a.org"], 443),
             place(Ipv4Addr::UNSPECIFIED, 80),
             place(*api.ip(), 8_080),
-            place(web.names()["backend"], 8_080),
+            place(web.names["backend"], 8_080),
             place(*alone.ip(), 8_080),
         ];
         assert_eq!(

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bulkhead_proto::egress::Host;
 use bulkhead_proto::policy;
-use http::Uri;
+use http::{HeaderValue, Uri};
 use std::io;
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -25,19 +25,12 @@ pub struct WayOut {
     direct: Vec<Host>,
 }
 
+#[derive(Debug)]
 struct Proxy {
     /// `host:port`
     address: String,
-    authorization: Option<String>,
-}
-
-impl std::fmt::Debug for Proxy {
-    /// Without the password.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Proxy")
-            .field("address", &self.address)
-            .finish_non_exhaustive()
-    }
+    /// Marked as sensitive, so that it is not printed.
+    authorization: Option<HeaderValue>,
 }
 
 /// The variable is no address of a proxy. Nothing is called outside then: it was meant to go another way.
@@ -49,10 +42,8 @@ impl WayOut {
     /// By what the variables say.
     pub fn new(https_proxy: Option<&str>, no_proxy: Option<&str>) -> Self {
         let proxy = https_proxy.map(str::trim).filter(|it| !it.is_empty());
-        let direct = no_proxy
-            .unwrap_or_default()
-            .split(',')
-            .flat_map(|it| direct(it.trim()));
+        let entries = no_proxy.unwrap_or_default().split(',');
+        let direct = entries.flat_map(|it| direct(it.trim()));
         Self {
             proxy: proxy.map(Proxy::parse),
             direct: direct.collect(),
@@ -99,26 +90,25 @@ impl Proxy {
             false => format!("http://{text}"),
         };
         let uri: Uri = text.parse().map_err(|_| Malformed)?;
-        let authority = uri
-            .authority()
-            .filter(|_| uri.scheme_str() == Some("http"))
-            .ok_or(Malformed)?;
-        let user = authority.as_str().rsplit_once('@').map(|(user, _)| user);
+        let is_http = uri.scheme_str() == Some("http");
+        let authority = uri.authority().filter(|_| is_http).ok_or(Malformed)?;
+        let mut authorization = None;
+        if let Some((user, _)) = authority.as_str().rsplit_once('@') {
+            let user = STANDARD.encode(policy::unescape(user).ok_or(Malformed)?);
+            let value = HeaderValue::try_from(user).map_err(|_| Malformed)?;
+            authorization.insert(value).set_sensitive(true);
+        }
+        let address = format!("{}:{}", authority.host(), authority.port_u16().unwrap_or(PORT));
         Ok(Self {
-            address: format!("{}:{}", authority.host(), authority.port_u16().unwrap_or(PORT)),
-            authorization: user
-                .map(|it| policy::unescape(it).ok_or(Malformed))
-                .transpose()?
-                .map(|it| STANDARD.encode(it)),
+            address,
+            authorization,
         })
     }
 
     async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
-        let addresses = bulkhead_identity::resolve(&self.address)
-            .await
-            .map_err(io::Error::other)?;
-        let mut stream = TcpStream::connect(&addresses[..]).await?;
-        let authorization = self.authorization.as_ref();
+        let addresses = bulkhead_identity::resolve(&self.address).await;
+        let mut stream = TcpStream::connect(&addresses.map_err(io::Error::other)?[..]).await?;
+        let authorization = self.authorization.as_ref().and_then(|it| it.to_str().ok());
         let authorization = authorization.map(|it| format!("Proxy-Authorization: Basic {it}\r\n"));
         let request = format!(
             "CONNECT {host}:{port} HTTP/1.1\r\nHost: {host}:{port}\r\n{}\r\n",
@@ -126,35 +116,22 @@ impl Proxy {
         );
         stream.write_all(request.as_bytes()).await?;
         let answer = head(&mut stream).await?;
-        match answer.starts_with("HTTP/1.") && answer.get(9..10) == Some("2") {
-            true => Ok(stream),
-            false => {
-                let line = answer.lines().next().unwrap_or_default();
-                Err(io::Error::new(
-                    io::ErrorKind::ConnectionRefused,
-                    format!("the proxy said '{line}'"),
-                ))
-            }
+        if answer.starts_with("HTTP/1.") && answer.get(9..10) == Some("2") {
+            return Ok(stream);
         }
+        let why = format!("the proxy said '{}'", answer.lines().next().unwrap_or_default());
+        Err(io::Error::new(io::ErrorKind::ConnectionRefused, why))
     }
 }
 
 /// Reads an answer to the end of its headers, and nothing of what follows: that is the program's.
 async fn head(stream: &mut TcpStream) -> io::Result<String> {
-    const END: &[u8] = b"\r\n\r\n";
     let mut read = Vec::new();
-    while !read.ends_with(END) {
-        let mut next = [0; 1 << 10];
-        let there = stream.peek(&mut next).await?;
-        if there == 0 || read.len() + there > ANSWER {
+    while !read.ends_with(b"\r\n\r\n") {
+        if read.len() >= ANSWER {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let before = read.len();
-        read.extend_from_slice(&next[..there]);
-        if let Some(end) = read.windows(END.len()).position(|it| it == END) {
-            read.truncate(end + END.len());
-        }
-        stream.read_exact(&mut next[..read.len() - before]).await?;
+        read.push(stream.read_u8().await?);
     }
     Ok(String::from_utf8_lossy(&read).into_owned())
 }

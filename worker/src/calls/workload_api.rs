@@ -3,9 +3,8 @@
 //! Who asks is known by whose socket it is, so nothing has to be proven. What a program gets names its service, and opens no node's port for
 //! calls: a key that leaves the task is worth what other programs make of it.
 
-use super::{Calls, accept};
-use bulkhead_identity::workload::Svid;
-use bulkhead_proto::TaskId;
+use super::accept;
+use super::local_task::LocalTask;
 use bulkhead_proto::limits::WORKLOAD_CERTIFICATE;
 use bulkhead_proto::spiffe::spiffe_workload_api_server::{SpiffeWorkloadApi, SpiffeWorkloadApiServer};
 use bulkhead_proto::spiffe::{
@@ -20,6 +19,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tonic::{Request, Response, Status};
@@ -31,69 +31,51 @@ const CONNECTIONS: usize = 1_024;
 /// Streams of one connection at once.
 const STREAMS: u32 = 16;
 
-struct Api {
-    task: TaskId,
-    shared: Arc<Calls>,
-}
+struct Api(Arc<LocalTask>);
 
 /// Serves a task's programs; for ever nothing, where they may not ask.
-pub(super) async fn serve(listener: Option<OwnedFd>, task: TaskId, shared: Arc<Calls>) -> io::Result<()> {
+pub(super) async fn serve(listener: Option<OwnedFd>, task: Arc<LocalTask>) -> io::Result<()> {
     let Some(listener) = listener else {
         return std::future::pending().await;
     };
     let listener = UnixListener::from_std(listener.into())?;
-    let serve = |client, _, permit| {
-        let answered = answer(client, task, shared.clone());
-        async move {
-            answered.await;
-            drop(permit);
-        }
-    };
-    accept(
-        listener,
-        "a question for certificates",
-        CONNECTIONS,
-        &mut JoinSet::new(),
-        serve,
-    )
-    .await;
+    let what = "a question for certificates";
+    let serve = |client, _, permit| answer(client, task.clone(), permit);
+    accept(listener, what, CONNECTIONS, &mut JoinSet::new(), serve).await;
     Ok(())
 }
 
-async fn answer(client: UnixStream, task: TaskId, shared: Arc<Calls>) {
-    let api = SpiffeWorkloadApiServer::new(Api { task, shared });
+async fn answer(client: UnixStream, task: Arc<LocalTask>, _permit: OwnedSemaphorePermit) {
+    let api = SpiffeWorkloadApiServer::new(Api(task.clone()));
     let service = TowerToHyperService::new(tonic::service::Routes::new(api));
     let mut builder = http2::Builder::new(TokioExecutor::new());
     builder.max_concurrent_streams(STREAMS);
     let served = builder.serve_connection(TokioIo::new(client), service).boxed();
     if let Err(error) = served.await {
-        tracing::debug!(task.id = %task, %error, "a program's question for certificates broke off");
+        tracing::debug!(task.id = %task.id, %error, "a program's question for certificates broke off");
     }
 }
 
-impl Api {
-    async fn svid(task: TaskId, shared: &Calls) -> Result<X509svidResponse, Status> {
-        let table = shared.table();
-        let party = table.parties.get(&task).filter(|it| it.workload_api);
-        let service = party.map(|it| it.service.clone());
-        let service =
-            service.ok_or_else(|| Status::permission_denied("this task has no identity for its programs"))?;
-        let made = shared.identities.for_program(service, task, &shared.worker).await;
-        let Svid { workload, certificate, key } = made.map_err(|error| {
-            tracing::warn!(task.id = %task, error = %crate::chain(&error), "a program gets no certificate yet");
-            Status::unavailable("no manager vouches for it now; ask again")
-        })?;
-        Ok(X509svidResponse {
-            svids: vec![X509svid {
-                spiffe_id: workload.to_string(),
-                x509_svid: certificate,
-                x509_svid_key: key.pkcs8().to_vec(),
-                bundle: shared.identities.issuer_ders().concat(),
-                hint: String::new(),
-            }],
-            ..Default::default()
-        })
-    }
+async fn svid(task: &LocalTask) -> Result<X509svidResponse, Status> {
+    let (table, identities) = (task.calls.table(), &task.calls.identities);
+    let party = table.parties.get(&task.id).filter(|it| it.workload_api);
+    let party =
+        party.ok_or_else(|| Status::permission_denied("this task has no identity for its programs"))?;
+    let made = identities.for_program(party.service.clone(), task.id).await;
+    let made = made.map_err(|error| {
+        tracing::warn!(task.id = %task.id, error = %crate::chain(&*error), "a program gets no certificate yet");
+        Status::unavailable("no manager vouches for it now; ask again")
+    })?;
+    Ok(X509svidResponse {
+        svids: vec![X509svid {
+            spiffe_id: made.workload.to_string(),
+            x509_svid_key: made.key.pkcs8().to_vec(),
+            x509_svid: made.certificate,
+            bundle: identities.issuer_ders().concat(),
+            hint: String::new(),
+        }],
+        ..Default::default()
+    })
 }
 
 fn check<T>(request: &Request<T>) -> Result<(), Status> {
@@ -104,19 +86,19 @@ fn check<T>(request: &Request<T>) -> Result<(), Status> {
 }
 
 /// A certificate now, and another one whenever half of its life is over, or managers have another issuer.
-fn renewed(task: TaskId, shared: Arc<Calls>) -> impl Stream<Item = Result<X509svidResponse, Status>> {
-    let issuer = shared.key_ring.clone();
-    stream::unfold(Some((task, shared, issuer, true)), async |state| {
-        let (task, shared, mut issuer, first) = state?;
+fn renewed(task: Arc<LocalTask>) -> impl Stream<Item = Result<X509svidResponse, Status>> {
+    let issuer = task.calls.key_ring.subscribe();
+    stream::unfold(Some((task, issuer, true)), async |state| {
+        let (task, mut issuer, first) = state?;
         if !first {
             tokio::select! {
                 Ok(()) = issuer.changed() => {}
                 () = sleep(WORKLOAD_CERTIFICATE / 2) => {}
             }
         }
-        let answer = Api::svid(task, &shared).await;
+        let answer = svid(&task).await;
         // Who hears an error asks again by itself.
-        let state = answer.is_ok().then_some((task, shared, issuer, false));
+        let state = answer.is_ok().then_some((task, issuer, false));
         Some((answer, state))
     })
 }
@@ -130,7 +112,7 @@ impl SpiffeWorkloadApi for Api {
         request: Request<X509svidRequest>,
     ) -> Result<Response<Self::FetchX509SVIDStream>, Status> {
         check(&request)?;
-        Ok(Response::new(renewed(self.task, self.shared.clone()).boxed()))
+        Ok(Response::new(renewed(self.0.clone()).boxed()))
     }
 
     type FetchX509BundlesStream = BoxStream<'static, Result<X509BundlesResponse, Status>>;
@@ -140,9 +122,9 @@ impl SpiffeWorkloadApi for Api {
         request: Request<X509BundlesRequest>,
     ) -> Result<Response<Self::FetchX509BundlesStream>, Status> {
         check(&request)?;
-        let domain = format!("spiffe://{}", self.shared.identities.cluster());
+        let domain = format!("spiffe://{}", self.0.calls.identities.cluster);
         // Managers say whose certificates count when they make one.
-        let answers = renewed(self.task, self.shared.clone()).map_ok(move |answer| {
+        let answers = renewed(self.0.clone()).map_ok(move |answer| {
             let bundles = answer.svids.into_iter().map(|it| (domain.clone(), it.bundle));
             X509BundlesResponse {
                 bundles: bundles.collect(),
@@ -156,11 +138,11 @@ impl SpiffeWorkloadApi for Api {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::calls::Calls;
     use crate::calls::table::{Party, Table};
     use crate::calls::way_out::WayOut;
     use crate::link::Worker;
     use crate::runtime::Launcher;
-    use bulkhead_identity::Subject;
     use bulkhead_identity::csr::PublicKey;
     use bulkhead_identity::seam::{Clock as _, SystemClock};
     use bulkhead_identity::workload::{self, Issuer, Issuers, Workload};
@@ -169,8 +151,7 @@ mod tests {
     use bulkhead_proto::wire::from_proxy::Message as FromProxy;
     use bulkhead_proto::wire::to_proxy::Message as ToProxy;
     use bulkhead_proto::wire::{CertifyTasksResponse, ServiceSpec};
-    use bulkhead_proto::{ClusterId, NodeId, Role};
-    use tokio::sync::watch;
+    use bulkhead_proto::{ClusterId, TaskId};
 
     const CLUSTER: ClusterId = ClusterId::from_bytes([5; 16]);
 
@@ -178,11 +159,6 @@ mod tests {
     async fn client(task: TaskId, workload_api: bool) -> SpiffeWorkloadApiClient<tonic::transport::Channel> {
         let (near, _) = Connection::pair().expect("a pair");
         let runtime = Launcher::connected(near).expect("a client").runtime;
-        let subject = Subject {
-            cluster: CLUSTER,
-            node: NodeId::from_bytes([1; 16]),
-            role: Role::Worker,
-        };
         let (worker, mut questions) = Worker::new();
         let spec = ServiceSpec {
             workload_api,
@@ -193,8 +169,8 @@ mod tests {
             parties,
             ..Default::default()
         });
-        let (table, key_ring) = (watch::channel(table).1, watch::channel(1).1);
-        let shared = Calls::new(runtime, subject, worker, table, key_ring, WayOut::default());
+        let calls = Calls::new(runtime, CLUSTER, worker, WayOut::default());
+        calls.table.send_replace(table);
         tokio::spawn(async move {
             let issuer = Issuer::derive(CLUSTER, 1, &[7; 32]).expect("an issuer");
             while let Some((question, answer)) = questions.recv().await {
@@ -220,7 +196,7 @@ mod tests {
         let path = folder.path().join("api.sock");
         let listener = std::os::unix::net::UnixListener::bind(&path).expect("a socket");
         listener.set_nonblocking(true).expect("a socket");
-        tokio::spawn(serve(Some(listener.into()), task, shared));
+        tokio::spawn(serve(Some(listener.into()), LocalTask::new(task, calls)));
         SpiffeWorkloadApiClient::connect(format!("unix://{}", path.display()))
             .await
             .expect("it listens")

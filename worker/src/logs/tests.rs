@@ -17,7 +17,7 @@ fn open(folder: &Path) -> Vec<File> {
     files.into_iter().filter_map(Result::ok).collect()
 }
 
-fn text(lines: &[Line]) -> Vec<String> {
+fn text(lines: &[LogLine]) -> Vec<String> {
     lines
         .iter()
         .map(|line| String::from_utf8_lossy(&line.text).into_owned())
@@ -34,7 +34,7 @@ async fn give_files(far: &Far, folder: &Path) {
     }
 }
 
-async fn to_the_end(mut reading: Reading<'_>) -> Vec<Line> {
+async fn to_the_end(mut reading: Reading<'_>) -> Vec<LogLine> {
     let mut lines = Vec::new();
     loop {
         match reading.next().await.expect("a log") {
@@ -44,7 +44,7 @@ async fn to_the_end(mut reading: Reading<'_>) -> Vec<Line> {
     }
 }
 
-async fn ask(folder: &Path, asked: LogRequest) -> Vec<Line> {
+async fn ask(folder: &Path, asked: LogRequest) -> Vec<LogLine> {
     let (runtime, far, _events, _driver) = connected();
     tokio::select! {
         lines = to_the_end(Reading::new(&runtime, TASK, &asked)) => lines,
@@ -62,7 +62,7 @@ async fn lines_are_whole_and_their_streams_apart() {
     let lines = ask(folder.path(), LogRequest::default()).await;
     let shown: Vec<_> = lines
         .iter()
-        .map(|l| (l.at_ms, l.stderr, l.text.as_slice()))
+        .map(|l| (l.at, l.stderr, l.text.as_slice()))
         .collect();
     assert_eq!(
         shown,
@@ -196,8 +196,9 @@ fn what_is_no_log_is_refused() {
 
 #[test]
 fn parts_fit_a_message_and_lose_nothing() {
-    let line = |n: usize| Line {
-        at_ms: 0,
+    let line = |n: usize| LogLine {
+        task_id: Vec::new(),
+        at: 0,
         stderr: false,
         text: vec![b'x'; n],
     };

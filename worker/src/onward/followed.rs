@@ -3,10 +3,11 @@
 use super::format::Entry;
 use super::sent::Sent;
 use super::{BATCH_BYTES, Source};
-use crate::logs::{Line, LogError, LogReader, Step};
+use crate::logs::{LogError, LogReader, Step};
 use crate::runtime::{Runtime, RuntimeError};
 use bulkhead_launcher::message::RefusalCode;
 use bulkhead_proto::TaskId;
+use bulkhead_proto::wire::LogLine;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -67,8 +68,9 @@ impl Logs {
     /// Opens the files that are to be read next, so that they can be read even when their tasks are gone.
     pub(super) async fn hold(&mut self, runtime: &Runtime) {
         for log in self.all.values_mut() {
-            let held = log.reader.hold(runtime, log.source.task).await;
-            log.judge(held.map(|()| false));
+            if let Err(error) = log.reader.hold(runtime, log.source.task).await {
+                log.failed(&error);
+            }
         }
     }
 
@@ -86,10 +88,13 @@ impl Logs {
             if log.has_ended || log.not_before.is_some_and(|at| Instant::now() < at) {
                 continue;
             }
-            let mut lines = Vec::new();
-            let read = log.read(runtime, &mut lines).await;
-            has_more |= log.judge(read);
-            for line in lines.into_iter().filter(|line| line.at_ms >= log.since_ms) {
+            let (lines, goes_on) = log
+                .read(runtime)
+                .await
+                .inspect_err(|it| log.failed(it))
+                .unwrap_or_default();
+            has_more |= goes_on;
+            for line in lines.into_iter().filter(|line| line.at >= log.since_ms) {
                 bytes += line.text.len();
                 let source = log.source.clone();
                 batch.push(Entry { source, line });
@@ -111,41 +116,31 @@ impl Logs {
 }
 
 impl Log {
-    /// Reads one budget of bytes. Whether there is more.
-    async fn read(&mut self, runtime: &Runtime, lines: &mut Vec<Line>) -> Result<bool, LogError> {
-        let (step, new) = self.reader.read_on(runtime, self.source.task).await?;
-        lines.extend(new);
-        self.until_ms = lines.last().map_or(self.until_ms, |line| line.at_ms);
-        match step {
-            Step::More => return Ok(true),
-            // Its supervisor wrote no end, and nobody will any more.
-            Step::CaughtUp if self.is_removed => {
-                lines.extend(self.reader.unfinished());
-                self.has_ended = true;
-            }
-            Step::CaughtUp => {}
-            Step::End => self.has_ended = true,
+    /// Reads one budget of bytes, and tells whether there is more.
+    async fn read(&mut self, runtime: &Runtime) -> Result<(Vec<LogLine>, bool), LogError> {
+        self.reader.hold(runtime, self.source.task).await?;
+        let (step, mut lines) = self.reader.read()?;
+        self.until_ms = lines.last().map_or(self.until_ms, |line| line.at);
+        // Of a task that was removed the supervisor wrote no end, and nobody will any more.
+        if step == Step::End || step == Step::CaughtUp && self.is_removed {
+            lines.extend(self.reader.unfinished());
+            self.has_ended = true;
         }
-        Ok(false)
+        Ok((lines, step == Step::More))
     }
 
-    /// Whether there is more. What cannot be read is tried again later, unless its task is gone.
-    fn judge(&mut self, read: Result<bool, LogError>) -> bool {
-        let error = match read {
-            Ok(has_more) => return has_more,
-            Err(error) => error,
-        };
-        let is_gone = matches!(&error, LogError::Runtime(RuntimeError::Refused(it)) if it.code == RefusalCode::UnknownTask);
+    /// What cannot be read is tried again later, unless its task is gone.
+    fn failed(&mut self, error: &LogError) {
+        let is_gone = matches!(error, LogError::Runtime(RuntimeError::Refused(it)) if it.code == RefusalCode::UnknownTask);
         if is_gone || self.is_removed {
             tracing::debug!(task.id = %self.source.task, %error, "a log is not sent on any further");
             self.has_ended = true;
-            return false;
+            return;
         }
-        tracing::warn!(task.id = %self.source.task, error = %crate::chain(&error), "a log cannot be read; trying again");
+        tracing::warn!(task.id = %self.source.task, error = %crate::chain(error), "a log cannot be read; trying again");
         self.reader = LogReader::default();
         self.since_ms = self.since_ms.max(self.until_ms);
         self.not_before = Some(Instant::now() + AGAIN);
-        false
     }
 }
 

@@ -1,8 +1,8 @@
 //! How lines are written down for others.
 
 use super::Source;
-use crate::logs::Line;
 use bulkhead_docker::view::time;
+use bulkhead_proto::wire::LogLine;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use std::sync::Arc;
 #[derive(Debug, Clone)]
 pub(super) struct Entry {
     pub(super) source: Arc<Source>,
-    pub(super) line: Line,
+    pub(super) line: LogLine,
 }
 
 impl Entry {
@@ -39,7 +39,7 @@ pub(super) fn syslog(node: &str, entries: &[Entry]) -> Vec<u8> {
     let mut all = Vec::new();
     for entry in entries {
         let priority = PRIORITIES[usize::from(entry.line.stderr)];
-        let at = time(entry.line.at_ms);
+        let at = time(entry.line.at);
         let mut message = format!(
             "<{priority}>1 {} {} {} {} - - ",
             at.as_str().unwrap_or("-"),
@@ -59,7 +59,7 @@ pub(super) fn syslog(node: &str, entries: &[Entry]) -> Vec<u8> {
 pub(super) fn lines(node: &str, entries: &[Entry]) -> Vec<u8> {
     let one = |entry: &Entry| {
         let line = json!({
-            "time": time(entry.line.at_ms),
+            "time": time(entry.line.at),
             "node": node,
             "service": entry.source.service,
             "task": entry.name(),
@@ -80,7 +80,7 @@ fn stream(entry: &Entry) -> &'static str {
 pub(super) fn otlp(node: &str, entries: &[Entry]) -> Value {
     let text = |key: &str, value: &str| json!({ "key": key, "value": { "stringValue": value } });
     let record = |entry: &Entry| {
-        let at = format!("{}000000", entry.line.at_ms);
+        let at = format!("{}000000", entry.line.at);
         json!({
             "timeUnixNano": at,
             "observedTimeUnixNano": at,
@@ -119,10 +119,11 @@ mod tests {
         };
         Entry {
             source: Arc::new(source),
-            line: Line {
-                at_ms: 1_700_000_000_123,
+            line: LogLine {
+                at: 1_700_000_000_123,
                 stderr,
                 text: text.into(),
+                ..Default::default()
             },
         }
     }

@@ -8,15 +8,13 @@ mod format;
 mod place;
 mod sent;
 
-use crate::runtime::Runtime;
-use bulkhead_identity::outside::Anchor;
+use crate::member::Member;
 use bulkhead_proto::TaskId;
 use followed::Logs;
 use format::Entry;
-use place::Sender;
-pub use place::{Place, PlaceError, authorities};
+pub use place::Place;
+pub(crate) use place::{Sender, authorities};
 use sent::Sent;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -43,44 +41,31 @@ pub struct Source {
     pub slot: u32,
 }
 
-/// What it is made of.
-#[derive(Debug)]
-pub struct Parts {
-    /// Gives the files.
-    pub runtime: Runtime,
-    /// Where to.
-    pub place: Place,
-    /// By whose word it proves itself.
-    pub anchor: Anchor,
-    /// This node's name.
-    pub node: String,
-    /// The tasks that there are.
-    pub tasks: watch::Receiver<Arc<Vec<Source>>>,
-    /// Where it is written down how far each log was taken.
-    pub sent: PathBuf,
-}
-
-/// Runs for as long as the agent does.
-pub async fn run(mut parts: Parts) {
-    let mut sent = Sent::open(parts.sent.clone());
-    let mut sender = Sender::new(parts.place.clone(), parts.anchor.clone());
+/// Runs for as long as the agent tells which tasks there are.
+pub(crate) async fn run(
+    member: Arc<Member>,
+    mut sender: Sender,
+    mut sources: watch::Receiver<Arc<Vec<Source>>>,
+) {
+    let (runtime, node) = (&member.node.runtime, &member.keep.name);
+    let mut sent = Sent::open(member.node.config.data.join("sent-logs"));
     let mut logs = Logs::default();
     // Before the agent knows its tasks there seem to be none.
-    if parts.tasks.changed().await.is_err() {
+    if sources.changed().await.is_err() {
         return;
     }
     loop {
-        let tasks = parts.tasks.borrow_and_update().clone();
+        let tasks = sources.borrow_and_update().clone();
         logs.follow(&tasks, &sent);
-        let (batch, has_more) = logs.read(&parts.runtime).await;
+        let (batch, has_more) = logs.read(runtime).await;
         for part in at_once(&batch) {
-            let mut delivered = std::pin::pin!(deliver(&mut sender, &parts.node, part));
+            let mut delivered = std::pin::pin!(deliver(&mut sender, node, part));
             // Tasks may come and go while the place is away.
             while timeout(LOOK, &mut delivered).await.is_err() {
-                logs.follow(&parts.tasks.borrow().clone(), &sent);
-                logs.hold(&parts.runtime).await;
+                logs.follow(&sources.borrow().clone(), &sent);
+                logs.hold(runtime).await;
             }
-            { part.iter() }.for_each(|it| sent.note(it.source.task, it.line.at_ms));
+            { part.iter() }.for_each(|it| sent.note(it.source.task, it.line.at));
         }
         logs.finish(&mut sent);
         sent.keep(|task| tasks.iter().any(|it| it.task == task));
@@ -89,7 +74,7 @@ pub async fn run(mut parts: Parts) {
             continue;
         }
         tokio::select! {
-            changed = parts.tasks.changed() => if changed.is_err() { return },
+            changed = sources.changed() => if changed.is_err() { return },
             () = sleep(LOOK) => {}
         }
     }
@@ -111,19 +96,14 @@ fn at_once(batch: &[Entry]) -> impl Iterator<Item = &[Entry]> {
     })
 }
 
-/// Tries until it is taken: what comes meanwhile stays where it is.
+/// Tries until it is taken, or turned away for good: what comes meanwhile stays where it is.
 async fn deliver(place: &mut Sender, node: &str, batch: &[Entry]) {
     let mut wait = AGAIN.0;
     loop {
-        let error = match place.send(node, batch).await {
-            Ok(()) => return,
-            Err(error) => error,
-        };
-        if error.is_final() {
-            tracing::warn!(%error, lines = batch.len(), "logs were turned away, and are not sent again");
+        let Err(error) = place.send(node, batch).await else {
             return;
-        }
-        tracing::warn!(error = %crate::chain(&error), "logs cannot be sent on; trying again");
+        };
+        tracing::warn!(error = %crate::chain(&*error), "logs cannot be sent on; trying again");
         sleep(wait).await;
         wait = (wait * 2).min(AGAIN.1);
     }
@@ -132,7 +112,7 @@ async fn deliver(place: &mut Sender, node: &str, batch: &[Entry]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logs::Line;
+    use bulkhead_proto::wire::LogLine;
 
     #[test]
     fn a_batch_is_sent_in_parts_that_lose_nothing() {
@@ -143,10 +123,9 @@ mod tests {
         });
         let entry = |bytes: usize| Entry {
             source: source.clone(),
-            line: Line {
-                at_ms: 1,
-                stderr: false,
+            line: LogLine {
                 text: vec![b'x'; bytes],
+                ..Default::default()
             },
         };
         let sizes = |batch: &[Entry]| at_once(batch).map(<[_]>::len).collect::<Vec<_>>();

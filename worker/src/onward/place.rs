@@ -1,11 +1,13 @@
 //! Where logs go, and how they are handed over there.
 
 use super::format::{self, Entry};
+use anyhow::{Context as _, ensure};
 use bulkhead_identity::outside::{self, Anchor};
-use bulkhead_identity::{DialError, pem};
+use bulkhead_identity::pem;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use http::header::{CONNECTION, CONTENT_TYPE, HOST};
+use http::uri::Authority;
 use http::{Request, StatusCode, Uri};
 use http_body_util::Full;
 use hyper::client::conn::http1;
@@ -17,6 +19,7 @@ use std::str::FromStr;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 /// A place takes something, or answers, within this time.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -34,7 +37,7 @@ pub struct Place {
 }
 
 /// Hands them over there.
-pub(super) struct Sender {
+pub(crate) struct Sender {
     place: Place,
     anchor: Anchor,
     /// Of syslog, which has no answers.
@@ -51,40 +54,17 @@ enum Kind {
     Otlp(String),
 }
 
-/// Why something was not taken.
-#[derive(Debug, thiserror::Error)]
-pub enum PlaceError {
-    /// Nobody answers there.
-    #[error("there is no connection to where logs are sent")]
-    Dial(#[from] DialError),
-    /// The connection or the file.
-    #[error("could not write")]
-    Io(#[from] io::Error),
-    /// The exchange by HTTP.
-    #[error("the exchange with where logs are sent failed")]
-    Http(#[from] hyper::Error),
-    /// An answer that is no yes.
-    #[error("it answers {0}")]
-    Answer(StatusCode),
-    /// No answer.
-    #[error("no answer within {} s", PATIENCE.as_secs())]
-    Silent,
-}
-
-impl PlaceError {
-    /// Whether the same would be turned away again: by every answer but those after which the OpenTelemetry protocol has one try again
-    /// (its section "Retryable Response Codes"), and a server that waited too long.
-    pub(super) fn is_final(&self) -> bool {
-        let passing = [
-            StatusCode::REQUEST_TIMEOUT,
-            StatusCode::TOO_MANY_REQUESTS,
-            StatusCode::BAD_GATEWAY,
-            StatusCode::SERVICE_UNAVAILABLE,
-            StatusCode::GATEWAY_TIMEOUT,
-        ];
-        matches!(self, Self::Answer(code) if !passing.contains(code))
-    }
-}
+/// Answers after which the same may be taken at the next try: those of the OpenTelemetry protocol's section "Retryable Response Codes", and
+/// that of a server that waited too long.
+const RETRYABLE: [StatusCode; 5] = [
+    StatusCode::REQUEST_TIMEOUT,
+    StatusCode::TOO_MANY_REQUESTS,
+    StatusCode::BAD_GATEWAY,
+    StatusCode::SERVICE_UNAVAILABLE,
+    StatusCode::GATEWAY_TIMEOUT,
+];
+/// What a failed write says, to a connection or a file.
+const WRITE: &str = "could not write";
 
 impl FromStr for Place {
     type Err = String;
@@ -99,11 +79,8 @@ impl FromStr for Place {
             };
         }
         let uri: Uri = text.parse().map_err(|_| HELP)?;
-        let at = uri
-            .authority()
-            .filter(|it| !it.as_str().contains('@'))
-            .ok_or(HELP)?;
-        at.port_u16().ok_or(HELP)?;
+        let is_plain = |it: &&Authority| !it.as_str().contains('@') && it.port_u16().is_some();
+        let at = uri.authority().filter(is_plain).ok_or(HELP)?;
         let path = uri.path_and_query().map_or("", |it| it.as_str());
         let path = match path.trim_end_matches('/') {
             "" => "/v1/logs",
@@ -139,15 +116,15 @@ impl Place {
         }
     }
 
-    async fn connect(&self, anchor: &Anchor) -> Result<Box<dyn Stream>, DialError> {
-        let at = &self.at;
+    async fn connect(&self, anchor: &Anchor) -> anyhow::Result<Box<dyn Stream>> {
+        let (at, none) = (&self.at, "there is no connection to where logs are sent");
         Ok(match self.is_secure {
-            true => Box::new(outside::reach(at, anchor).await?),
-            false => Box::new(outside::reach_plain(at).await?),
+            true => Box::new(outside::reach(at, anchor).await.context(none)?),
+            false => Box::new(outside::reach_plain(at).await.context(none)?),
         })
     }
 
-    async fn post(&self, anchor: &Anchor, path: &str, text: String) -> Result<(), PlaceError> {
+    async fn post(&self, anchor: &Anchor, path: &str, text: String) -> anyhow::Result<StatusCode> {
         let request = Request::post(path)
             .header(HOST, &self.at)
             .header(CONNECTION, "close")
@@ -156,37 +133,34 @@ impl Place {
             .expect("the path was read from an address");
         let (mut sender, connection) = http1::handshake(TokioIo::new(self.connect(anchor).await?)).await?;
         // The connection moves the bytes, and may end before the answer is taken.
-        let mut connection = std::pin::pin!(connection.map(drop).fuse());
-        let mut answer = std::pin::pin!(sender.send_request(request));
-        let answer = loop {
-            tokio::select! {
-                biased;
-                answer = &mut answer => break answer?,
-                () = &mut connection => {}
-            }
-        };
-        match answer.status() {
-            status if status.is_success() => Ok(()),
-            status => Err(PlaceError::Answer(status)),
-        }
+        let _moving = AbortOnDropHandle::new(tokio::spawn(connection));
+        let answer = sender.send_request(request).await;
+        Ok(answer
+            .context("the exchange with where logs are sent failed")?
+            .status())
     }
 }
 
 impl Sender {
     /// Whoever answers proves itself by an authority of the public web, or by this one.
-    pub(super) fn new(place: Place, anchor: Anchor) -> Self {
+    pub(crate) fn new(place: Place, anchor: Anchor) -> Self {
         let open = None;
         Self { place, anchor, open }
     }
 
-    /// Hands over some lines of this node.
-    pub(super) async fn send(&mut self, node: &str, entries: &[Entry]) -> Result<(), PlaceError> {
+    /// Hands over some lines of this node. After an error they are to be sent again.
+    pub(super) async fn send(&mut self, node: &str, entries: &[Entry]) -> anyhow::Result<()> {
         match &self.place.kind {
-            Kind::File => Ok(self.append(&format::lines(node, entries))?),
+            Kind::File => self.append(&format::lines(node, entries)).context(WRITE),
             Kind::Syslog => self.write(&format::syslog(node, entries)).await,
             Kind::Otlp(path) => {
                 let request = format::otlp(node, entries).to_string();
-                within(self.place.post(&self.anchor, path, request)).await
+                let status = within(self.place.post(&self.anchor, path, request)).await??;
+                ensure!(!RETRYABLE.contains(&status), "it answers {status}");
+                if !status.is_success() {
+                    tracing::warn!(%status, lines = entries.len(), "logs were turned away, and are not sent again");
+                }
+                Ok(())
             }
         }
     }
@@ -204,47 +178,40 @@ impl Sender {
     }
 
     /// However slowly it is taken: only who takes nothing is given up.
-    async fn write(&mut self, messages: &[u8]) -> Result<(), PlaceError> {
-        let mut open = self.open.take();
+    async fn write(&mut self, messages: &[u8]) -> anyhow::Result<()> {
         // What is written after the other end closed is lost without a word. It says nothing but that.
-        if let Some(stream) = &mut open
-            && stream.read(&mut [0]).now_or_never().is_some()
-        {
-            open = None;
-        }
-        let mut stream = match open {
+        self.open.take_if(|it| it.read(&mut [0]).now_or_never().is_some());
+        let mut stream = match self.open.take() {
             Some(open) => open,
-            None => within(async { Ok(self.place.connect(&self.anchor).await?) }).await?,
+            None => within(self.place.connect(&self.anchor)).await??,
         };
         let mut rest = messages;
         while !rest.is_empty() {
-            match within(async { Ok(stream.write(rest).await?) }).await? {
-                0 => return Err(io::Error::from(io::ErrorKind::WriteZero).into()),
-                written => rest = &rest[written..],
-            }
+            let written = within(stream.write(rest)).await?.context(WRITE)?;
+            ensure!(written > 0, WRITE);
+            rest = &rest[written..];
         }
-        within(async { Ok(stream.flush().await?) }).await?;
+        within(stream.flush()).await?.context(WRITE)?;
         self.open = Some(stream);
         Ok(())
     }
 }
 
-async fn within<T>(doing: impl Future<Output = Result<T, PlaceError>>) -> Result<T, PlaceError> {
-    timeout(PATIENCE, doing).await.unwrap_or(Err(PlaceError::Silent))
+async fn within<T>(doing: impl Future<Output = T>) -> anyhow::Result<T> {
+    let done = timeout(PATIENCE, doing).await.ok();
+    done.with_context(|| format!("no answer within {} s", PATIENCE.as_secs()))
 }
 
 /// The authorities of the public web, and the one in a file (PEM), if there is one.
 ///
 /// # Errors
 /// Why the file has none.
-pub fn authorities(file: Option<&Path>) -> Result<Anchor, String> {
+pub(crate) fn authorities(file: Option<&Path>) -> anyhow::Result<Anchor> {
     let Some(path) = file else {
         return Ok(Anchor::public());
     };
-    let wrong = |why: String| format!("{}: {why}", path.display());
-    let text = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
-    let ca = pem::certificate(&text).map_err(|error| wrong(error.to_string()))?;
-    Anchor::public_and(&ca).map_err(|error| wrong(error.to_string()))
+    let read = || anyhow::Ok(Anchor::public_and(&pem::certificate(&std::fs::read(path)?)?)?);
+    read().with_context(|| path.display().to_string())
 }
 
 #[cfg(test)]
@@ -267,8 +234,8 @@ mod tests {
         let text = [b'x'; 1_000];
         let (sent, ()) = tokio::join!(sender.write(&text), slow);
         sent.expect("all of it is taken");
-        let silent = sender.write(&text).await;
-        assert!(matches!(silent, Err(PlaceError::Silent)) && sender.open.is_none());
+        let silent = sender.write(&text).await.expect_err("nothing is taken");
+        assert!(silent.to_string().starts_with("no answer within") && sender.open.is_none());
     }
 
     #[test]
@@ -276,7 +243,7 @@ mod tests {
         let codes = [400, 404, 408, 413, 429, 500, 501, 502, 503, 504];
         let again = { codes.into_iter() }.filter(|code| {
             let code = StatusCode::from_u16(*code).expect("a status");
-            !PlaceError::Answer(code).is_final()
+            RETRYABLE.contains(&code)
         });
         assert_eq!(again.collect::<Vec<_>>(), [408, 429, 502, 503, 504]);
     }

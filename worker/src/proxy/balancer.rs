@@ -61,15 +61,9 @@ impl Balancer {
         self.picks += 1;
         let picks = self.picks;
         let next = self.replicas.iter_mut().min_by_key(|replica| {
-            let failed = replica.left_alone > picks;
+            let (was_tried, failed) = (tried.contains(&replica.backend), replica.left_alone > picks);
             let far = replica.backend.at.is_some();
-            (
-                tried.contains(&replica.backend),
-                failed,
-                replica.open,
-                far,
-                replica.last,
-            )
+            (was_tried, failed, replica.open, far, replica.last)
         })?;
         next.open += 1;
         next.last = self.picks;

@@ -7,9 +7,10 @@ pub(crate) mod balancer;
 pub mod program;
 
 use crate::calls::inside::Visitor;
-use crate::calls::spread::{Origin, lock, spread};
+use crate::calls::spread::Origin;
 use crate::calls::{Calls, accept, datagrams, table};
 use crate::carrier::Unopened;
+use crate::lock;
 use balancer::{Backend, Balancer};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::port::HostPort;
@@ -47,7 +48,6 @@ fn reason(error: &io::Error) -> String {
 }
 
 /// The open ports of this node.
-#[derive(Debug)]
 pub(crate) struct Proxy {
     address: IpAddr,
     calls: Arc<Calls>,
@@ -77,17 +77,19 @@ impl Proxy {
         self.ports.retain(|place, _| wanted.contains_key(place));
         let mut failed = Unopened::new();
         for (&place, backends) in wanted {
-            if !self.ports.contains_key(&place) {
-                match self.open(place).await {
-                    Ok(open) => drop(self.ports.insert(place, open)),
-                    Err(error) => {
-                        let (port, reason) = (place.port, reason(&error));
-                        failed.insert(port, format!("host port {port} cannot be opened: {reason}"));
-                    }
+            let open = match self.ports.remove(&place) {
+                Some(open) => Ok(open),
+                None => self.open(place).await,
+            };
+            match open {
+                Ok(open) => {
+                    lock(&open.balancer).set(backends);
+                    self.ports.insert(place, open);
                 }
-            }
-            if let Some(open) = self.ports.get(&place) {
-                lock(&open.balancer).set(backends);
+                Err(error) => {
+                    let (port, reason) = (place.port, reason(&error));
+                    failed.insert(port, format!("host port {port} cannot be opened: {reason}"));
+                }
             }
         }
         failed
@@ -131,19 +133,17 @@ fn published(carried: &Carried) -> BTreeMap<Place, Vec<Backend>> {
     }
     let is_here = |task: &TaskId| carried.tasks.iter().any(|it| it.task_id == task.as_bytes());
     for service in carried.published.iter().flat_map(|it| &it.services) {
-        let elsewhere: Vec<_> = table::tasks(&service.tasks)
-            .filter(|(task, _)| !is_here(task))
-            .collect();
+        let elsewhere = table::tasks(&service.tasks).filter(|(task, _)| !is_here(task));
+        let elsewhere: Vec<_> = elsewhere.map(|(task, at)| (task, Some(at))).collect();
         for (host, port) in pairs(&service.ports) {
             let (holder, backends) = ports.entry(host).or_insert((&service.name, Vec::new()));
             // Managers give a port to one service. Where two got it at once, a node is on the side of its own tasks.
             if *holder == service.name {
-                let backend = |(task, at): &(TaskId, SocketAddr)| Backend {
-                    task: *task,
-                    port,
-                    at: Some(*at),
-                };
-                backends.extend(elsewhere.iter().map(|it| (false, backend(it))));
+                backends.extend(
+                    elsewhere
+                        .iter()
+                        .map(|&(task, at)| (false, Backend { task, port, at })),
+                );
             }
         }
     }
@@ -180,19 +180,13 @@ async fn serve(
         let (balancer, calls) = (balancer.clone(), calls.clone());
         async move {
             let from = Origin::Outside(Visitor::new(from.ip(), at));
-            let reach = |backend| calls.reach(from, backend);
-            let _ = spread(client, &balancer, reach, std::future::pending()).await; // its client was told
+            let _ = calls.connect(client, from, &balancer).await; // its client was told
             drop(permit);
         }
     };
     // Dropping the listener closes the port.
-    let accepting = accept(
-        listener,
-        "a call of a published port",
-        CONNECTIONS,
-        &mut connections,
-        serve,
-    );
+    let what = "a call of a published port";
+    let accepting = accept(listener, what, CONNECTIONS, &mut connections, serve);
     closed.run_until_cancelled(accepting).await;
     while connections.join_next().await.is_some() {}
 }

@@ -4,14 +4,12 @@
 //! no other secret, no session with a manager.
 
 use super::{Place, Proxy, published};
-use crate::calls::table::Table;
 use crate::calls::way_out::WayOut;
 use crate::calls::{self, Calls};
 use crate::carrier::Unopened;
 use crate::link::{Link, Question, Worker};
 use crate::runtime::{Launcher, Runtime};
-use crate::tell;
-use bulkhead_identity::Subject;
+use anyhow::{Context as _, bail};
 use bulkhead_launcher::connection::Connection;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::from_proxy::Message as From;
@@ -19,17 +17,18 @@ use bulkhead_proto::wire::to_proxy::Message as To;
 use bulkhead_proto::wire::{
     Carried, CountedCalls, FromProxy, Membership, ToProxy, UnopenedPort, UnopenedPorts,
 };
-use bulkhead_proto::{ClusterId, NodeId, Role};
+use bulkhead_proto::{ClusterId, NodeId};
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
 /// Ports that could not be opened are tried again after this time.
 const RETRY: Duration = Duration::from_secs(2);
+/// Why the proxy ends when it does not understand the worker.
+const UNFITTING: &str = "the worker said what does not fit; worker and proxy must be of one version";
 
 type ToWorker = Link<FromProxy, ToProxy>;
 
@@ -37,34 +36,28 @@ type ToWorker = Link<FromProxy, ToProxy>;
 ///
 /// # Errors
 /// Where the launcher or the worker says what does not fit.
-pub async fn run(launcher: Connection, way_out: WayOut) -> io::Result<()> {
-    let Launcher {
-        runtime,
-        driver,
-        events: _events, // they are the worker's
-    } = Launcher::connected(launcher)?;
+pub async fn run(launcher: Connection, way_out: WayOut) -> anyhow::Result<()> {
+    let launcher = Launcher::connected(launcher)?; // its events are the worker's
     tokio::select! {
-        ended = driver => ended,
-        ended = carry(runtime, way_out) => ended,
+        ended = launcher.driver => Ok(ended?),
+        ended = carry(launcher.runtime, way_out) => ended,
     }
 }
 
-async fn carry(runtime: Runtime, way_out: WayOut) -> io::Result<()> {
-    let mut link = meet(&runtime).await?;
+async fn carry(runtime: Runtime, way_out: WayOut) -> anyhow::Result<()> {
+    let mut link = Link::<FromProxy, ToProxy>::new(runtime.meet().await?)?;
     let Some(To::Member(member)) = link.next().await?.message else {
-        return Err(unfitting());
+        bail!(UNFITTING);
     };
-    let (subject, door) = about(&member)?;
+    let cluster = ClusterId::try_from(&member.cluster_id[..])?;
+    let node = NodeId::try_from(&member.node_id[..])?;
+    let door = SocketAddr::new(member.publish_address.parse()?, member.calls_port.try_into()?);
     let (worker, questions) = Worker::new();
-    let (table, told) = watch::channel(Arc::default());
-    let (key_ring, newest) = watch::channel(member.key_ring);
-    let calls = Calls::new(runtime.clone(), subject, worker, told, newest, way_out);
+    let calls = Calls::new(runtime.clone(), cluster, worker, way_out);
+    calls.key_ring.send_replace(member.key_ring);
     let mut desk = Desk {
         member,
         ports: Proxy::new(door.ip(), calls.clone()),
-        calls: calls.clone(),
-        table,
-        key_ring,
         questions,
         asked: 0,
         waiting: BTreeMap::new(),
@@ -74,43 +67,19 @@ async fn carry(runtime: Runtime, way_out: WayOut) -> io::Result<()> {
     let attending = async {
         loop {
             desk.attend(&mut link).await?;
-            link = meet(&runtime).await?;
+            link = Link::new(runtime.meet().await?)?;
         }
     };
     tokio::select! {
-        () = calls::run(calls, door) => Ok(()),
+        never = calls::run(calls, node, door) => match never {},
         ended = attending => ended,
     }
-}
-
-async fn meet(runtime: &Runtime) -> io::Result<ToWorker> {
-    let socket = runtime.meet().await.map_err(io::Error::other)?;
-    Link::new(socket)
-}
-
-fn about(member: &Membership) -> io::Result<(Subject, SocketAddr)> {
-    let subject = Subject {
-        cluster: ClusterId::try_from(&member.cluster_id[..]).map_err(io::Error::other)?,
-        node: NodeId::try_from(&member.node_id[..]).map_err(io::Error::other)?,
-        role: Role::Worker,
-    };
-    let address: IpAddr = member.publish_address.parse().map_err(io::Error::other)?;
-    let port = u16::try_from(member.calls_port).map_err(io::Error::other)?;
-    Ok((subject, (address, port).into()))
-}
-
-fn unfitting() -> io::Error {
-    let why = "the worker said what does not fit; worker and proxy must be of one version";
-    io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
 /// What stands between the worker and what carries.
 struct Desk {
     member: Membership,
-    calls: Arc<Calls>,
     ports: Proxy,
-    table: watch::Sender<Arc<Table>>,
-    key_ring: watch::Sender<u32>,
     questions: mpsc::Receiver<Question>,
     /// How many questions there were, and who waits for the answers to which.
     asked: u64,
@@ -121,7 +90,7 @@ struct Desk {
 
 impl Desk {
     /// Listens to a worker until it is gone.
-    async fn attend(&mut self, worker: &mut ToWorker) -> io::Result<()> {
+    async fn attend(&mut self, worker: &mut ToWorker) -> anyhow::Result<()> {
         self.waiting.clear();
         self.unopened.clear(); // another worker has not heard of them
         loop {
@@ -149,26 +118,26 @@ impl Desk {
     }
 
     /// Takes a message over. The inner error is the worker's end.
-    async fn take(&mut self, message: ToProxy, worker: &mut ToWorker) -> io::Result<io::Result<()>> {
-        match message.message.ok_or_else(unfitting)? {
+    async fn take(&mut self, message: ToProxy, worker: &mut ToWorker) -> anyhow::Result<io::Result<()>> {
+        let calls = &self.ports.calls;
+        match message.message.context(UNFITTING)? {
             To::Member(member) => {
                 // A worker that has just started has heard of none.
-                if member.key_ring > 0 && *self.key_ring.borrow() != member.key_ring {
-                    self.key_ring.send_replace(member.key_ring);
+                if member.key_ring > 0 {
+                    crate::tell(&calls.key_ring, member.key_ring);
                 }
                 let key_ring = self.member.key_ring;
                 if (Membership { key_ring, ..member }) != self.member {
-                    return Err(io::Error::other("this node is another one now"));
+                    bail!("this node is another one now");
                 }
             }
             To::Carried(carried) => {
-                let table = self.table.borrow().next(&carried);
-                tell(&self.table, Arc::new(table));
+                calls.update(&carried);
                 self.carried = carried;
                 return Ok(self.publish(worker).await);
             }
             To::Count(_) => {
-                let calls = self.calls.seen().await;
+                let calls = calls.seen().await;
                 return Ok(say(worker, From::Counted(CountedCalls { calls })).await);
             }
             answer @ (To::Certified(_) | To::Seen(_) | To::Failure(_)) => {

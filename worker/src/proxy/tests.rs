@@ -3,15 +3,14 @@ use crate::calls::table::{Party, Table};
 use crate::calls::way_out::WayOut;
 use crate::link::Worker;
 use crate::runtime::Launcher;
-use bulkhead_identity::Subject;
 use bulkhead_launcher::message::{Reply, Request};
+use bulkhead_proto::ClusterId;
 use bulkhead_proto::wire::{CalledTask, Published, PublishedService, Resident, ServiceSpec};
-use bulkhead_proto::{ClusterId, NodeId, Role};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use std::net::Ipv4Addr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 const ANY: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
@@ -36,25 +35,14 @@ fn proxy() -> Proxy {
         Ok(())
     });
     tokio::spawn(launcher.driver);
-    let subject = Subject {
-        cluster: ClusterId::from_bytes([5; 16]),
-        node: NodeId::from_bytes([6; 16]),
-        role: Role::Worker,
-    };
     let party = Party::new("web", &ServiceSpec::default(), &Default::default());
     let table = Arc::new(Table {
         parties: [(task(1), party.clone()), (task(2), party)].into(),
         ..Default::default()
     });
-    let (table, key_ring) = (watch::channel(table).1, watch::channel(1).1);
-    let calls = Calls::new(
-        launcher.runtime,
-        subject,
-        Worker::new().0,
-        table,
-        key_ring,
-        WayOut::default(),
-    );
+    let cluster = ClusterId::from_bytes([5; 16]);
+    let calls = Calls::new(launcher.runtime, cluster, Worker::new().0, WayOut::default());
+    calls.table.send_replace(table);
     Proxy::new(ANY, calls)
 }
 

@@ -5,13 +5,13 @@ use bulkhead_launcher::message::{
 use std::io::Read;
 
 /// The launcher's end, answered by hand.
-pub(crate) struct Far(AsyncFd<Socket>);
+pub(crate) struct Far(AsyncFd<Connection>);
 
 impl Far {
     pub(crate) async fn next(&self) -> (Envelope, Vec<OwnedFd>) {
         loop {
             let mut ready = self.0.readable().await.expect("readable");
-            if let Ok(received) = ready.try_io(|socket| socket.get_ref().0.receive::<Envelope>()) {
+            if let Ok(received) = ready.try_io(|socket| socket.get_ref().receive::<Envelope>()) {
                 return received.expect("a message").expect("open");
             }
         }
@@ -21,7 +21,6 @@ impl Far {
         let beside: Vec<_> = descriptors.iter().map(AsFd::as_fd).collect();
         self.0
             .get_ref()
-            .0
             .send(&FromLauncher::Reply { id, result }, &beside)
             .expect("reply");
     }
@@ -39,7 +38,7 @@ pub(crate) fn connected() -> (
         driver,
         events,
     } = Launcher::connected(near).expect("client");
-    let far = Far(register(Socket(far)).expect("far end"));
+    let far = Far(register(far).expect("far end"));
     (runtime, far, events, tokio::spawn(driver))
 }
 
@@ -240,7 +239,6 @@ async fn events_arrive_and_the_end_fails_what_is_open() {
     };
     far.0
         .get_ref()
-        .0
         .send(&FromLauncher::Event(event.clone()), &[])
         .expect("event");
     assert_eq!(events.recv().await, Some(event));

@@ -1,6 +1,7 @@
 //! The byte budget of a node's log streams together: logs must not crowd out signs of life and assignments.
 
-use std::sync::{Mutex, PoisonError};
+use crate::lock;
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -22,7 +23,7 @@ impl Budget {
     /// Waits until these bytes may go.
     pub(super) async fn take(&self, bytes: usize) {
         let at = {
-            let mut paid_until = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut paid_until = lock(&self.0);
             let (at, next) = take(Instant::now(), *paid_until, bytes as u64);
             *paid_until = next;
             at

@@ -2,10 +2,10 @@
 
 use crate::exec::{self, Input, Program, said};
 use crate::runtime::Runtime;
+use anyhow::ensure;
 use bulkhead_launcher::message::ExitCause;
 use bulkhead_proto::wire;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
@@ -18,59 +18,28 @@ const PROGRAMS: usize = 64;
 /// Parts that wait to be sent. Who reads slowly slows the program's writing, nothing else.
 const PARTS: usize = 4;
 
-/// The programs that run for managers. Dropping it ends them.
-#[derive(Debug)]
-pub(super) struct ExecStreams {
-    runtime: Runtime,
-    running: JoinSet<()>,
-}
-
-impl ExecStreams {
-    /// None yet.
-    pub(super) fn new(runtime: Runtime) -> Self {
-        ExecStreams {
-            runtime,
-            running: JoinSet::new(),
-        }
-    }
-
-    /// Runs one, for the manager behind this channel.
-    pub(super) fn begin(&mut self, request: wire::ExecRequest, manager: Channel) {
-        while self.running.try_join_next().is_some() {}
-        let full = self.running.len() >= PROGRAMS;
-        let runtime = self.runtime.clone();
-        let client = DispatcherClient::new(manager);
-        self.running.spawn(async move {
-            let stream = request.stream;
-            if let Err(error) = serve(request, full, &runtime, client).await {
-                tracing::debug!(stream, %error, "a program's stream ended early");
-            }
-        });
-    }
-}
-
-async fn serve(
+/// Runs a program for the manager behind this channel, while so many `others` run.
+pub(super) async fn serve(
     request: wire::ExecRequest,
-    full: bool,
-    runtime: &Runtime,
-    mut client: DispatcherClient<Channel>,
+    others: usize,
+    runtime: Runtime,
+    manager: Channel,
 ) -> Result<(), tonic::Status> {
+    let mut client = DispatcherClient::new(manager);
     let (up, parts) = mpsc::channel(PARTS);
     drop(up.try_send(said(Up::Stream(request.stream)))); // the first one has room
     let mut input = client.serve_exec(ReceiverStream::new(parts)).await?.into_inner();
-    let started = match (full, exec::asked(request)) {
-        (true, _) => Err(format!(
+    let started = async {
+        ensure!(
+            others < PROGRAMS,
             "{PROGRAMS} programs run beside tasks of this node; try again later"
-        )),
-        (false, Err(unfit)) => Err(unfit),
-        (false, Ok(asked)) => exec::start(runtime, asked)
-            .await
-            .map_err(|error| error.to_string()),
+        );
+        Ok(exec::start(&runtime, exec::asked(request)?).await?)
     };
-    let end = match started {
+    let end = match started.await {
         Ok((to, program)) => carry(to, &program, &up, &mut input).await,
         Err(error) => Some(wire::ExecEnd {
-            error,
+            error: error.to_string(),
             ..Default::default()
         }),
     };

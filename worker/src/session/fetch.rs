@@ -39,35 +39,24 @@ impl ManagerFetch {
 
     /// One attempt. What was received stays in `ingest`; an error of kind `InvalidData` is final.
     async fn part(&self, layer: Layer, ingest: &mut Ingest) -> io::Result<()> {
-        let mut connected = self.connected.clone();
-        let channel = timeout(SESSION, connected.wait_for(Option::is_some))
-            .await
-            .map_err(|_| io::Error::other("there is no session with a manager"))?
-            .map_err(io::Error::other)?
-            .as_ref()
-            .map(|connected| connected.channel.clone())
-            .ok_or(io::ErrorKind::NotConnected)?;
+        let session = timeout(SESSION, Connected::wait(self.connected.clone())).await;
+        let session = session.map_err(|_| io::Error::other("there is no session with a manager"))?;
         let request = wire::FetchBlobRequest {
             digest: layer.blob.as_bytes().to_vec(),
             offset: ingest.written(),
         };
         let mut client =
-            DispatcherClient::new(channel).max_decoding_message_size(limits::CHUNK_BYTES + 1_024);
-        let late = |_| io::Error::from(io::ErrorKind::TimedOut);
-        let mut chunks = timeout(SILENCE, client.fetch_blob(request))
-            .await
-            .map_err(late)?
+            DispatcherClient::new(session.channel).max_decoding_message_size(limits::CHUNK_BYTES + 1_024);
+        let answer = timeout(SILENCE, client.fetch_blob(request)).await?;
+        let mut chunks = answer.map_err(io::Error::other)?.into_inner();
+        while let Some(chunk) = timeout(SILENCE, chunks.message())
+            .await?
             .map_err(io::Error::other)?
-            .into_inner();
-        loop {
-            let chunk = timeout(SILENCE, chunks.message()).await.map_err(late)?;
-            match chunk.map_err(io::Error::other)? {
-                Some(chunk) => ingest
-                    .write(&chunk.data)
-                    .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?,
-                None => return Ok(()),
-            }
+        {
+            let written = ingest.write(&chunk.data);
+            written.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         }
+        Ok(())
     }
 }
 
@@ -77,18 +66,12 @@ impl Fetch for ManagerFetch {
         let mut vain = 0;
         while ingest.written() < layer.size {
             let before = ingest.written();
-            let part = self.part(layer, &mut ingest).await;
-            let error = match part {
+            let error = match self.part(layer, &mut ingest).await {
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(error),
+                _ if ingest.written() >= layer.size => break,
                 Err(error) => error,
-                Ok(()) => io::Error::new(
-                    io::ErrorKind::UnexpectedEof,
-                    "the manager sent too little of the blob",
-                ),
+                Ok(()) => io::Error::other("the manager sent too little of the blob"),
             };
-            if ingest.written() >= layer.size {
-                break;
-            }
             vain = if ingest.written() > before { 0 } else { vain + 1 };
             if vain == VAIN {
                 return Err(error);

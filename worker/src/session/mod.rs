@@ -16,6 +16,7 @@ use crate::agent::{AssignmentError, Input, Known, Output, Seen};
 use crate::carrier::Counts;
 use crate::runtime::Runtime;
 use crate::{chain, tell};
+use budget::Budget;
 use bulkhead_identity::acquaintance::{Acquaintance, Believed};
 use bulkhead_identity::bundle::ROOTS;
 use bulkhead_identity::certificate::CERTIFICATE_BYTES;
@@ -23,13 +24,14 @@ use bulkhead_identity::seam::Clock;
 use bulkhead_identity::{DialError, Identity, tls};
 use bulkhead_proto::limits::{self, SESSION_SILENCE};
 use bulkhead_proto::wire;
-use exec_streams::ExecStreams;
+use futures::TryFutureExt as _;
 use log_streams::LogStreams;
 use retry::Retry;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
@@ -51,6 +53,17 @@ pub struct Connected {
     pub manager: String,
     /// The connection, for what is asked beside the stream.
     pub channel: Channel,
+}
+
+impl Connected {
+    /// Waits until there is a session.
+    pub(crate) async fn wait(mut watched: watch::Receiver<Option<Connected>>) -> Connected {
+        let session = watched.wait_for(Option::is_some).await.ok();
+        match session.and_then(|it| it.clone()) {
+            Some(session) => session,
+            None => std::future::pending().await, // the program ends
+        }
+    }
 }
 
 /// Why a session ended.
@@ -106,8 +119,8 @@ impl Session {
     pub async fn run(mut self, seed: u64) {
         let mut retry = Retry::new(seed);
         let acquaintance = Acquaintance::default();
-        // They go on while another session begins.
-        let mut execs = ExecStreams::new(self.runtime.clone());
+        // Programs beside tasks go on while another session begins.
+        let mut execs = Streams::new();
         loop {
             let Some(Believed { managers, expect }) = self.believed(&acquaintance).await else {
                 return;
@@ -115,11 +128,15 @@ impl Session {
             let managers: Vec<String> = managers.into_iter().map(|one| one.address).collect();
             let mut worked = false;
             if let Some(manager) = retry.next(&managers) {
-                let opened = (manager, expect, retry.open(managers.len()));
-                let Err(end) = self.attend(opened, &mut execs, &mut worked).await;
-                if worked {
-                    acquaintance.in_touch();
-                }
+                let end = match self.begin(manager, expect, retry.open(managers.len())).await {
+                    Err(end) => end,
+                    Ok(stream) => {
+                        let Err(end) = self.carry(manager, stream, &mut execs).await;
+                        worked = true;
+                        acquaintance.in_touch();
+                        end
+                    }
+                };
                 self.connected.send_replace(None);
                 match end {
                     End::AgentEnded => return,
@@ -169,27 +186,10 @@ impl Session {
         }))
     }
 
-    /// One session. Sets `worked` once the manager was accepted.
-    async fn attend(
-        &mut self,
-        (manager, expect, open): (&str, tls::Expect, Duration),
-        execs: &mut ExecStreams,
-        worked: &mut bool,
-    ) -> Result<Infallible, End> {
+    /// Opens the stream and hears the manager's first word.
+    async fn begin(&mut self, manager: &str, expect: tls::Expect, open: Duration) -> Result<Stream, End> {
         // From before the stream is opened: a certificate that comes meanwhile is not the one that it is opened with.
         let rekeyed = self.identity.changed();
-        let (stream, welcome) = self.begin(manager, expect, open).await?;
-        *worked = true;
-        self.carry(manager, stream, welcome, rekeyed, execs).await
-    }
-
-    /// Opens the stream and hears the manager's first word.
-    async fn begin(
-        &mut self,
-        manager: &str,
-        expect: tls::Expect,
-        open: Duration,
-    ) -> Result<(Stream, wire::Welcome), End> {
         let channel = tls::channel(&self.identity, manager, expect)?;
         let (up, messages) = mpsc::channel(QUEUE);
         let known = self.known.borrow().clone();
@@ -222,25 +222,31 @@ impl Session {
         if got < seen {
             return Err(AssignmentError::Stale { seen, got }.into());
         }
-        Ok((Stream { up, down, channel }, welcome))
+        Ok(Stream {
+            up,
+            down,
+            channel,
+            welcome,
+            rekeyed,
+        })
     }
 
     /// Moves messages until something ends the session.
     async fn carry(
         &mut self,
         manager: &str,
-        Stream {
-            up,
-            mut down,
-            channel,
-        }: Stream,
-        welcome: wire::Welcome,
-        mut rekeyed: watch::Receiver<u64>,
-        execs: &mut ExecStreams,
+        mut stream: Stream,
+        execs: &mut Streams,
     ) -> Result<Infallible, End> {
+        let (up, channel, welcome) = (stream.up, stream.channel, stream.welcome);
         while self.outputs.try_recv().is_ok() {} // of an earlier session
         tracing::info!(manager, node.name = welcome.name, "session with a manager");
-        let mut logs = LogStreams::new(self.runtime.clone(), self.count.clone(), channel.clone());
+        let mut log_streams = Streams::new();
+        let logs = Arc::new(LogStreams {
+            runtime: self.runtime.clone(),
+            count: self.count.clone(),
+            budget: Budget::new(),
+        });
         let pace = match welcome.heartbeat_ms {
             0 => limits::WORKER_HEARTBEAT,
             asked => Duration::from_millis(asked),
@@ -260,11 +266,11 @@ impl Session {
             tokio::select! {
                 biased;
                 _ = heartbeat.tick() => {
-                    let now = self.now_ms();
+                    let now = self.clock.now_ms();
                     // No room: nothing has moved since the last one, and silence will end the session.
                     let _ = up.try_send(message(Up::Alive(wire::SignOfLife { now })));
                 }
-                _ = rekeyed.changed() => return Err(End::Rekeyed),
+                _ = stream.rekeyed.changed() => return Err(End::Rekeyed),
                 room = self.inputs.reserve(), if pending.is_some() => {
                     let room = room.map_err(|_| End::AgentEnded)?;
                     if let Some(input) = pending.take() {
@@ -276,7 +282,7 @@ impl Session {
                     let (room, output) = output?;
                     room.send(message(output?));
                 }
-                down = down.message(), if pending.is_none() => {
+                down = stream.down.message(), if pending.is_none() => {
                     heard = Instant::now();
                     let down = down.map_err(Box::new)?.ok_or(End::Closed)?;
                     match down.message {
@@ -285,8 +291,12 @@ impl Session {
                         Some(Down::StatusAck(ack)) => pending = Some(Input::Acknowledged(ack.sequence)),
                         Some(Down::Managers(list)) => self.learn(list)?,
                         Some(Down::Published(list)) => pending = Some(Input::Published(list)),
-                        Some(Down::Logs(request)) => logs.begin(request),
-                        Some(Down::Exec(request)) => execs.begin(request, channel.clone()),
+                        Some(Down::Logs(request)) => open(&mut log_streams, request.stream, |others| {
+                            logs.clone().serve(request, others, channel.clone())
+                        }),
+                        Some(Down::Exec(request)) => open(execs, request.stream, |others| {
+                            exec_streams::serve(request, others, self.runtime.clone(), channel.clone())
+                        }),
                         Some(Down::Welcome(_)) => return Err(End::Unfitting("a second welcome")),
                         None => return Err(End::Unfitting("a message of a kind unknown here")),
                     }
@@ -310,13 +320,9 @@ impl Session {
         Ok(())
     }
 
-    fn now_ms(&self) -> i64 {
-        i64::try_from(self.clock.wall_millis()).unwrap_or(i64::MAX)
-    }
-
     /// Whether this machine's clock is far off its manager's, which is said: certificates are judged by it here.
     fn is_clock_off(&self, manager: &str, theirs: i64) -> bool {
-        let ahead_ms = self.now_ms().saturating_sub(theirs);
+        let ahead_ms = self.clock.now_ms().saturating_sub(theirs);
         let is_off = u128::from(ahead_ms.unsigned_abs()) > limits::CLOCK_SKEW.as_millis();
         if is_off {
             tracing::warn!(
@@ -334,6 +340,23 @@ struct Stream {
     up: mpsc::Sender<wire::SessionUp>,
     down: tonic::Streaming<wire::SessionDown>,
     channel: Channel,
+    /// The manager's first word.
+    welcome: wire::Welcome,
+    /// Changes when this node has another certificate than the stream was opened with.
+    rekeyed: watch::Receiver<u64>,
+}
+
+/// Streams that this worker opened beside the session, for logs or programs. Dropping it ends them.
+type Streams = JoinSet<Result<(), ()>>;
+
+/// Serves one more of them, which the manager knows by this number. `serve` is told how many others there are.
+fn open<F>(streams: &mut Streams, stream: u64, serve: impl FnOnce(usize) -> F)
+where
+    F: Future<Output = Result<(), tonic::Status>> + Send + 'static,
+{
+    while streams.try_join_next().is_some() {}
+    let ended = move |error| tracing::debug!(stream, %error, "a stream beside the session ended early");
+    streams.spawn(serve(streams.len()).map_err(ended));
 }
 
 /// The agent's next message, taken only when there is room to send it.

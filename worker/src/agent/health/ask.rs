@@ -44,7 +44,7 @@ pub(in crate::agent) async fn ask(
 
 async fn reach(runtime: &Runtime, task: TaskId, port: u32) -> io::Result<TcpStream> {
     let port = u16::try_from(port).map_err(io::Error::other)?;
-    connect(runtime, task, port, Client::Check).await
+    connect(|| runtime.socket(task, false), task, port, Client::Check).await
 }
 
 /// Runs a program beside the task. It is ended where nobody waits for it any more.

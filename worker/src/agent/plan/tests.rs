@@ -4,21 +4,12 @@ use bulkhead_launcher::message::{ExitCause, ExitRecord};
 use bulkhead_proto::wire::DesiredState as Wanted;
 use proptest::prelude::*;
 
-/// A world to plan in.
-#[derive(Default)]
-struct World {
-    assignments: Assignments,
-    observed: BTreeMap<TaskId, Observed>,
-    launched: Vec<TaskStatus>,
-    blobs: BTreeSet<Digest>,
-    layers: BTreeSet<Digest>,
-    under_way: BTreeSet<Action>,
-    health: BTreeMap<TaskId, Health>,
-}
-
 impl World {
     fn with(tasks: &[(u8, Wanted)]) -> World {
-        let mut world = World::default();
+        let mut world = World {
+            now_ms: 100,
+            ..World::default()
+        };
         let tasks = tasks.iter().map(|(n, desired)| wire_task(*n, *desired)).collect();
         world.assignments.apply(complete(1, tasks)).expect("assignments");
         world
@@ -51,16 +42,7 @@ impl World {
     }
 
     fn plan(&self) -> Plan {
-        plan(View {
-            assignments: &self.assignments,
-            observed: &self.observed,
-            launched: &self.launched,
-            blobs: &self.blobs,
-            layers: &self.layers,
-            under_way: &self.under_way,
-            health: &self.health,
-            now_ms: 100,
-        })
+        plan(self)
     }
 }
 

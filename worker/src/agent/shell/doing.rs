@@ -1,7 +1,7 @@
 //! What the agent has others do: each piece by itself, and how it ended.
 
 use super::Fetch;
-use crate::agent::Layer;
+use crate::agent::assignment::{Layer, diff_id};
 use crate::image::BlobStore;
 use crate::runtime::{Runtime, RuntimeError};
 use bulkhead_identity::seam::blocking;
@@ -34,16 +34,10 @@ pub(super) enum Failure {
 
 impl From<RuntimeError> for Failure {
     fn from(error: RuntimeError) -> Self {
-        let never = [
-            RefusalCode::Invalid,
-            RefusalCode::Unsupported,
-            RefusalCode::HostileLayer,
-            RefusalCode::DigestMismatch,
-        ];
+        use RefusalCode::{DigestMismatch, HostileLayer, Invalid, Unsupported};
+        let is_final = |code| matches!(code, Invalid | Unsupported | HostileLayer | DigestMismatch);
         match &error {
-            RuntimeError::Refused(refusal) if never.contains(&refusal.code) => {
-                Failure::Never(error.to_string())
-            }
+            RuntimeError::Refused(refusal) if is_final(refusal.code) => Failure::Never(error.to_string()),
             _ => Failure::Passing(error.to_string()),
         }
     }
@@ -66,14 +60,12 @@ pub(super) async fn start_task(
     spec: TaskSpec,
     values: Vec<Zeroizing<Vec<u8>>>,
 ) -> Result<Ended, Failure> {
-    let started = match runtime.start(spec, &values).await {
-        Ok(started) => started,
+    let started = runtime.start(spec, &values).await;
+    let started = started.map_err(|error| match error {
         // Not known whether it runs: the next listing tells.
-        Err(error @ (RuntimeError::Closed | RuntimeError::Unfitting)) => {
-            return Err(Failure::Passing(error.to_string()));
-        }
-        Err(error) => return Err(Failure::Never(error.to_string())),
-    };
+        RuntimeError::Closed | RuntimeError::Unfitting => Failure::Passing(error.to_string()),
+        RuntimeError::Refused(_) | RuntimeError::Secrets(_) => Failure::Never(error.to_string()),
+    })?;
     // For people only: a task that has ended already has none.
     let profile = runtime.inspect(started.task).await.ok();
     let profile = profile.and_then(|profile| serde_json::to_vec(&profile).ok());
@@ -97,11 +89,11 @@ pub(super) async fn fetch_blob<F: Fetch>(
 
 pub(super) async fn unpack(runtime: Runtime, blobs: BlobStore, layer: Layer) -> Result<Ended, Failure> {
     let blob = blobs.read(layer.blob)?;
-    let request = UnpackLayer {
-        diff_id: layer.diff_id(),
+    let request = Request::UnpackLayer(UnpackLayer {
+        diff_id: diff_id(layer.diff),
         compression: layer.compression,
         size: layer.size,
-    };
-    runtime.unpack(request, blob.into()).await?;
+    });
+    runtime.done_with(request, vec![blob.into()]).await?;
     Ok(Ended::Done)
 }

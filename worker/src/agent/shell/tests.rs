@@ -2,9 +2,11 @@ use super::*;
 use crate::agent::assignments::tests::{complete, wire_image, wire_task};
 use crate::runtime::tests::{Far, connected};
 use bulkhead_launcher::message::{
-    DiffId, ExitCause, ExitRecord, LayerRecord, Profile, Refusal, RefusalCode, Reply, Request,
+    DiffId, ExitCause, ExitRecord, LayerRecord, Profile, Refusal, RefusalCode, Reply, Request, TaskStatus,
 };
+use bulkhead_proto::Digest;
 use bulkhead_proto::port::HostPort;
+use std::collections::BTreeMap;
 
 const BLOB: &[u8] = b"ten bytes!";
 
@@ -275,7 +277,7 @@ async fn what_was_seen_before_a_restart_is_reported_again() {
     records.put(id, &running).expect("put");
     let blobs = BlobStore::open(&folder.path().join("image"), 1 << 20).expect("blobs");
     let agent = Agent::new(runtime, blobs, records, Managers, no_ports(), || 100).expect("agent");
-    assert_eq!(agent.known().borrow().tasks, [id]);
+    assert_eq!(agent.known.borrow().tasks, [id]);
     let (inputs, from_session) = mpsc::channel(16);
     let (to_session, mut outputs) = mpsc::channel(16);
     tokio::select! {
