@@ -66,19 +66,17 @@ impl IdRanges {
         taken: Vec<(u32, u32)>,
     ) -> io::Result<IdRanges> {
         place::make_folders(claims)?;
-        let owner = data.to_string_lossy().into_owned();
         let mut ranges = IdRanges {
             claims: claims.to_owned(),
-            owner,
+            owner: data.to_string_lossy().into_owned(),
             taken,
             blocks: Vec::new(),
             free: VecDeque::new(),
         };
         for block in 0..BLOCKS {
             let used = in_use.iter().any(|range| range.block() == block);
-            if ranges.owner_of(block).as_deref() == Some(ranges.owner.as_str())
-                || (used && ranges.claim(block)?)
-            {
+            let is_ours = ranges.owner_of(block).as_ref() == Some(&ranges.owner);
+            if is_ours || (used && ranges.claim(block)?) {
                 ranges.add(block, in_use);
             }
         }

@@ -35,16 +35,6 @@ pub enum Stream {
     End,
 }
 
-impl Stream {
-    const ALL: [Stream; 5] = [
-        Stream::Output,
-        Stream::Error,
-        Stream::Lost,
-        Stream::Continued,
-        Stream::End,
-    ];
-}
-
 /// One piece of output, as it was written: not always a whole line, sometimes several.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
@@ -84,15 +74,11 @@ pub fn file_number(header: &[u8; HEADER_BYTES]) -> Result<u64, DamagedLog> {
 #[derive(Debug, Default)]
 pub struct Decoder {
     waiting: Vec<u8>,
-    number: Option<u64>,
+    /// The file's number, once its header was read.
+    pub number: Option<u64>,
 }
 
 impl Decoder {
-    /// The file's number, once its header was read.
-    pub fn number(&self) -> Option<u64> {
-        self.number
-    }
-
     /// Takes bytes in and gives the records that they complete.
     pub fn push(&mut self, bytes: &[u8]) -> Result<Vec<Record>, DamagedLog> {
         self.waiting.extend_from_slice(bytes);
@@ -108,8 +94,14 @@ impl Decoder {
         while let Some((header, after)) = rest.split_first_chunk::<RECORD_HEADER_BYTES>() {
             let time_ns = u64::from_le_bytes(header[..8].try_into().expect("eight bytes"));
             let length = u32::from_le_bytes(header[8..12].try_into().expect("four bytes")) as usize;
-            let stream = Stream::ALL.into_iter().find(|it| *it as u8 == header[12]);
-            let stream = stream.ok_or(DamagedLog)?;
+            let stream = match header[12] {
+                1 => Stream::Output,
+                2 => Stream::Error,
+                3 => Stream::Lost,
+                4 => Stream::Continued,
+                5 => Stream::End,
+                _ => return Err(DamagedLog),
+            };
             if length > MAX_RECORD_BYTES {
                 return Err(DamagedLog);
             }
@@ -224,7 +216,7 @@ mod tests {
         for piece in bytes.chunks(7) {
             records.extend(decoder.push(piece).expect("whole"));
         }
-        (decoder.number().expect("header"), records)
+        (decoder.number.expect("header"), records)
     }
 
     #[test]

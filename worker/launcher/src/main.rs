@@ -10,13 +10,10 @@ use tracing_subscriber::EnvFilter;
 
 fn main() -> ExitCode {
     let name = std::env::args_os().next().unwrap_or_default();
-    match role::play(&name) {
-        Some(played) => end(&name.to_string_lossy(), played.map_err(Into::into)),
-        None => end("bulkhead-launcher", launcher()),
-    }
-}
-
-fn end(name: &str, result: anyhow::Result<()>) -> ExitCode {
+    let (name, result) = match role::play(&name) {
+        Some(played) => (name.to_string_lossy(), played.map_err(Into::into)),
+        None => ("bulkhead-launcher".into(), launcher()),
+    };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

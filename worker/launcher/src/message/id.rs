@@ -8,7 +8,7 @@ macro_rules! ids {
     ($($(#[$about:meta])* $name:ident: $is_valid:expr;)*) => {$(
         $(#[$about])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-        #[serde(try_from = "String", into = "String")]
+        #[serde(try_from = "String")]
         pub struct $name(String);
 
         impl $name {
@@ -25,12 +25,6 @@ macro_rules! ids {
                     true => Ok($name(text)),
                     false => Err(InvalidId),
                 }
-            }
-        }
-
-        impl From<$name> for String {
-            fn from(id: $name) -> String {
-                id.0
             }
         }
 

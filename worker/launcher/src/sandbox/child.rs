@@ -2,7 +2,7 @@
 
 use super::Step;
 use super::process::Process;
-use super::sys::{self, Fork};
+use super::sys;
 use crate::clock;
 use crate::message::{Refusal, RefusalCode};
 use rustix::process::Signal;
@@ -23,7 +23,7 @@ pub(crate) fn start<T>(
 ) -> Result<(Process, T), Refusal> {
     let (mut go_end, mut go) = io::pipe().step("make pipes")?;
     let (report, mut report_end) = io::pipe().step("make pipes")?;
-    let Fork::Parent(process) = sys::fork(namespaces).step("make its namespaces")? else {
+    let Some(process) = sys::fork(namespaces).step("make its namespaces")? else {
         drop((go, report));
         // Without a parent there is nothing to wait for.
         if go_end.read_exact(&mut [0]).is_ok() {

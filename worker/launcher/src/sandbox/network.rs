@@ -79,7 +79,7 @@ pub(crate) fn supported() -> bool {
     let made = || {
         let (sockets, bits) = (sys::bpf_map(SOCKMAP, 8, 2, 0)?, bits_map()?);
         let program = program(Ipv4Addr::LOCALHOST, sockets.as_fd(), bits.as_fd());
-        sys::bpf_program(&program, SK_LOOKUP)
+        sys::bpf_program(&program)
     };
     let made = made().inspect_err(|error| tracing::debug!(%error, "no program for calls"));
     made.is_ok()
@@ -121,9 +121,9 @@ fn watch(own: Ipv4Addr, sockets: &[OwnedFd]) -> io::Result<(SharedBits, OwnedFd)
     for (place, socket) in (0..).zip(sockets) {
         sys::bpf_put_socket(taking.as_fd(), place, socket.as_fd())?;
     }
-    let program = sys::bpf_program(&program(own, taking.as_fd(), kept.as_fd()), SK_LOOKUP)?;
+    let program = sys::bpf_program(&program(own, taking.as_fd(), kept.as_fd()))?;
     let network = std::fs::File::open("/proc/self/ns/net")?;
-    let link = sys::bpf_link(program.as_fd(), network.as_fd(), SK_LOOKUP.attach)?;
+    let link = sys::bpf_link(program.as_fd(), network.as_fd())?;
     Ok((open, link))
 }
 
@@ -201,7 +201,6 @@ fn ask(kind: u16, flags: u16, body: &[u8], attributes: &[(u16, &[u8])]) -> io::R
 
 // ---- the program ----
 
-const SK_LOOKUP: sys::ProgramKind = sys::ProgramKind { kind: 30, attach: 36 };
 const ARRAY: u32 = 2;
 const SOCKMAP: u32 = 15;
 const MMAPABLE: u32 = 1 << 10;

@@ -16,20 +16,11 @@ use std::ptr;
 use std::sync::atomic::{AtomicU8, Ordering};
 use zeroize::Zeroize;
 
-/// The two sides of [`fork`].
-#[derive(Debug)]
-pub(crate) enum Fork {
-    /// In the caller.
-    Parent(Process),
-    /// In the new process.
-    Child,
-}
-
-/// Copies this process, the copy in the new namespaces that `namespaces` (CLONE_NEW*) names.
+/// Copies this process, the copy in the new namespaces that `namespaces` (CLONE_NEW*) names. Returns the copy to the caller, and `None` in the copy.
 ///
 /// For single-threaded processes only: in the copy of another, locks could be held by threads that
 /// do not exist there. The supervisor and the unpacker are; this refuses to run elsewhere.
-pub(crate) fn fork(namespaces: libc::c_int) -> io::Result<Fork> {
+pub(crate) fn fork(namespaces: libc::c_int) -> io::Result<Option<Process>> {
     let threads = std::fs::read_dir("/proc/self/task").map_or(1, Iterator::count);
     assert_eq!(threads, 1, "only a single-threaded process may be copied");
     let mut handle: libc::c_int = -1;
@@ -41,15 +32,12 @@ pub(crate) fn fork(namespaces: libc::c_int) -> io::Result<Fork> {
     // SAFETY: without CLONE_VM the child has its own copy of all memory and continues on a copy of this
     // stack; there is one thread, so no lock is held by another; `args` has the size that is passed.
     let pid = unsafe { libc::syscall(libc::SYS_clone3, &raw mut args, size_of::<libc::clone_args>()) };
-    match Errno::result(pid)? {
-        0 => Ok(Fork::Child),
-        _ => {
-            let pid = u32::try_from(pid).expect("process ids fit");
-            // SAFETY: CLONE_PIDFD stored a new descriptor that nobody else owns.
-            let handle = unsafe { OwnedFd::from_raw_fd(handle) };
-            Ok(Fork::Parent(Process { pid, handle }))
-        }
-    }
+    let pid @ 1.. = u32::try_from(Errno::result(pid)?).expect("process ids fit") else {
+        return Ok(None);
+    };
+    // SAFETY: CLONE_PIDFD stored a new descriptor that nobody else owns.
+    let handle = unsafe { OwnedFd::from_raw_fd(handle) };
+    Ok(Some(Process { pid, handle }))
 }
 
 /// Ends this process without running anything registered for its exit: in a copy made by
@@ -305,12 +293,9 @@ pub(crate) fn encrypt(folder: BorrowedFd<'_>, key: KeyName) -> io::Result<()> {
 
 const _: () = assert!(size_of::<AddKey>() == 80 + 64 && size_of::<Policy>() == 24);
 
-/// What kind of BPF program one is, and where it is attached (`enum bpf_prog_type`, `enum bpf_attach_type`).
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct ProgramKind {
-    pub kind: u32,
-    pub attach: u32,
-}
+/// The one kind of BPF program here, `sk_lookup`, and where it is attached (`enum bpf_prog_type`, `enum bpf_attach_type`).
+const SK_LOOKUP: u32 = 30;
+const AT_SK_LOOKUP: u32 = 36;
 
 /// Two fields of 32 bits of a `union bpf_attr`, as they stand in memory.
 fn pair(first: u32, second: u32) -> u64 {
@@ -351,13 +336,13 @@ pub(crate) fn bpf_put_socket(map: BorrowedFd<'_>, key: u32, socket: BorrowedFd<'
 }
 
 /// Has the kernel check and keep a program (`BPF_PROG_LOAD`).
-pub(crate) fn bpf_program(code: &[u64], kind: ProgramKind) -> io::Result<OwnedFd> {
+pub(crate) fn bpf_program(code: &[u64]) -> io::Result<OwnedFd> {
     let count = u32::try_from(code.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     let license = c"Apache-2.0";
     let addresses = [code.as_ptr().addr() as u64, license.as_ptr().addr() as u64];
     let name = [*b"bulkhead", *b"_calls\0\0"].map(u64::from_ne_bytes);
     let attributes = [
-        pair(kind.kind, count),
+        pair(SK_LOOKUP, count),
         addresses[0],
         addresses[1],
         0,
@@ -365,7 +350,7 @@ pub(crate) fn bpf_program(code: &[u64], kind: ProgramKind) -> io::Result<OwnedFd
         0,
         name[0],
         name[1],
-        pair(0, kind.attach),
+        pair(0, AT_SK_LOOKUP),
     ];
     // SAFETY: the kernel reads `count` instructions of eight bytes and a text that ends with a zero; both live until it returns. The
     // descriptor is new, and nobody else owns it.
@@ -373,8 +358,8 @@ pub(crate) fn bpf_program(code: &[u64], kind: ProgramKind) -> io::Result<OwnedFd
 }
 
 /// Attaches a program, for as long as what this gives is open (`BPF_LINK_CREATE`).
-pub(crate) fn bpf_link(program: BorrowedFd<'_>, to: BorrowedFd<'_>, attach: u32) -> io::Result<OwnedFd> {
-    let attributes = [pair(number(program), number(to)), pair(attach, 0)];
+pub(crate) fn bpf_link(program: BorrowedFd<'_>, to: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+    let attributes = [pair(number(program), number(to)), pair(AT_SK_LOOKUP, 0)];
     // SAFETY: this command takes no address; it gives a new descriptor that nobody else owns.
     unsafe { bpf(28, &attributes).map(|link| OwnedFd::from_raw_fd(link)) }
 }

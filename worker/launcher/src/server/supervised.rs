@@ -119,9 +119,7 @@ impl Server {
                 Err(error) => Err(error),
             };
             let removed = removed.step_as(RefusalCode::Internal, "remove the task");
-            let Some(mut task) = self.tasks.remove(&id) else {
-                continue;
-            };
+            let mut task = self.tasks.remove(&id).expect("it was just listed");
             for (asker, result) in std::mem::take(&mut task.leaving) {
                 self.answer(asker, removed.clone().and(result), Vec::new());
             }

@@ -112,7 +112,7 @@ impl Server {
         self.jobs.postpone(postponed);
     }
 
-    fn conclude(&mut self, work: Work, outcome: Outcome) {
+    fn conclude(&mut self, mut work: Work, outcome: Outcome) {
         let result = match &work.subject {
             Subject::Layer(diff_id) => self.layers.conclude(diff_id, &work.job, outcome),
             Subject::Volume(name) => outcome.and_then(|_| {
@@ -125,9 +125,8 @@ impl Server {
             if let (Subject::Layer(diff_id), Job::Verify) = (&work.subject, &work.job) {
                 // Starts that wait for it wait in vain.
                 let waits = |start: &mut WaitingStart| start.spec.layers.contains(diff_id);
-                let askers = self.waiting.extract_if(.., waits).map(|start| start.asker);
-                let askers = askers.collect();
-                self.answer_all(askers, &result);
+                let starts = self.waiting.extract_if(.., waits);
+                work.askers.extend(starts.map(|start| start.asker));
             }
         }
         self.answer_all(work.askers, &result);

@@ -70,7 +70,8 @@ fn find_devices(offers: &[Offer], wanted: &HostFolder) -> Result<Vec<Device>, Re
     }
     let (source, path) = (Path::new(&wanted.source), Path::new(&wanted.path));
     let mut found = Vec::new();
-    collect(source, path, 0, wanted, &mut found).map_err(|error| refusal(wanted, &error.to_string()))?;
+    let collected = collect(source, path, 0, wanted.read_only, &mut found);
+    collected.map_err(|error| refusal(wanted, &error.to_string()))?;
     match found.len() {
         0 => Err(refusal(wanted, "there is no device")),
         few if few <= DEVICES.0 => Ok(found),
@@ -78,13 +79,7 @@ fn find_devices(offers: &[Offer], wanted: &HostFolder) -> Result<Vec<Device>, Re
     }
 }
 
-fn collect(
-    at: &Path,
-    to: &Path,
-    depth: usize,
-    wanted: &HostFolder,
-    found: &mut Vec<Device>,
-) -> io::Result<()> {
+fn collect(at: &Path, to: &Path, depth: usize, read_only: bool, found: &mut Vec<Device>) -> io::Result<()> {
     // Where a link leads that was asked for itself; those in a folder are other names of what is there.
     let facts = match depth {
         0 => fs::metadata(at)?,
@@ -96,12 +91,12 @@ fn collect(
             path: to.to_string_lossy().into_owned(),
             number: facts.rdev(),
             is_block: kind.is_block_device(),
-            read_only: wanted.read_only,
+            read_only,
         });
     } else if kind.is_dir() && depth < DEVICES.1 && found.len() <= DEVICES.0 {
         for entry in fs::read_dir(at)? {
             let name = entry?.file_name();
-            collect(&at.join(&name), &to.join(&name), depth + 1, wanted, found)?;
+            collect(&at.join(&name), &to.join(&name), depth + 1, read_only, found)?;
         }
     }
     Ok(())

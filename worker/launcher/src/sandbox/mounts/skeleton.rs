@@ -73,10 +73,9 @@ pub(super) fn build_skeleton(
     groups: &[(String, &Path)],
     (hosts, resolver): &(String, String),
 ) -> io::Result<()> {
-    for place in ["/dev", "/proc", "/etc"] {
+    for place in ["/dev", "/proc", "/etc", "/run/secrets"] {
         make_folder(format!("s{place}"))?;
     }
-    make_folder("s/run/secrets")?;
     for (place, _) in places.iter().filter(|(_, mode)| *mode != NEW && *mode != FILE) {
         // These take the place of the image's folders above them: who could write there still has to. There is no umask.
         fs::create_dir_all(format!("s{place}"))?;
