@@ -63,6 +63,9 @@ impl Command {
 /// The checklist of a join, or the refusal of one.
 pub(crate) type Steps = mpsc::Sender<Result<wire::JoinProgress, Status>>;
 
+/// The answer to one request, or its refusal.
+type Answer<T> = Result<Response<T>, Status>;
+
 #[derive(Debug)]
 struct Service {
     standing: watch::Receiver<Standing>,
@@ -101,34 +104,24 @@ fn unsupported(message: &str, hint: &str) -> Status {
 }
 
 fn ending() -> Status {
-    refuse(
-        Code::NotReady,
-        tonic::Code::Unavailable,
-        "this worker is ending",
-        "try again when it has started anew",
-    )
+    let (message, hint) = ("this worker is ending", "try again when it has started anew");
+    refuse(Code::NotReady, tonic::Code::Unavailable, message, hint)
 }
 
 #[tonic::async_trait]
 impl local_server::Local for Service {
-    async fn get_status(
-        &self,
-        _: Request<wire::GetLocalStatusRequest>,
-    ) -> Result<Response<wire::LocalStatus>, Status> {
+    async fn get_status(&self, _: Request<wire::GetLocalStatusRequest>) -> Answer<wire::LocalStatus> {
         Ok(Response::new(status(&self.standing.borrow())))
     }
 
-    async fn init(&self, _: Request<wire::InitRequest>) -> Result<Response<wire::InitResponse>, Status> {
+    async fn init(&self, _: Request<wire::InitRequest>) -> Answer<wire::InitResponse> {
         Err(unsupported(
             "a cluster begins on a manager; this program is a worker",
             "run `bulkhead cluster init` with the --socket of a bulkhead-manager",
         ))
     }
 
-    async fn unlock(
-        &self,
-        _: Request<wire::UnlockRequest>,
-    ) -> Result<Response<wire::UnlockResponse>, Status> {
+    async fn unlock(&self, _: Request<wire::UnlockRequest>) -> Answer<wire::UnlockResponse> {
         Err(unsupported(
             "a worker is never locked: what it keeps is its own key alone",
             "name the --socket of a bulkhead-manager",
@@ -137,37 +130,28 @@ impl local_server::Local for Service {
 
     type JoinStream = ReceiverStream<Result<wire::JoinProgress, Status>>;
 
-    async fn join(&self, request: Request<wire::JoinRequest>) -> Result<Response<Self::JoinStream>, Status> {
+    async fn join(&self, request: Request<wire::JoinRequest>) -> Answer<Self::JoinStream> {
         let (steps, shown) = mpsc::channel(STEPS);
         let request = request.into_inner();
         self.tell(Command::Join { request, steps }).await?;
         Ok(Response::new(ReceiverStream::new(shown)))
     }
 
-    async fn leave(
-        &self,
-        request: Request<wire::LeaveRequest>,
-    ) -> Result<Response<wire::LeaveResponse>, Status> {
+    async fn leave(&self, request: Request<wire::LeaveRequest>) -> Answer<wire::LeaveResponse> {
         let (answer, answered) = oneshot::channel();
         let force = request.into_inner().force;
         self.tell(Command::Leave { force, answer }).await?;
         Ok(Response::new(answered.await.map_err(|_| ending())??))
     }
 
-    async fn restore(
-        &self,
-        _: Request<Streaming<wire::RestoreRequest>>,
-    ) -> Result<Response<wire::RestoreResponse>, Status> {
+    async fn restore(&self, _: Request<Streaming<wire::RestoreRequest>>) -> Answer<wire::RestoreResponse> {
         Err(unsupported(
             "a cluster is restored on a manager; this program is a worker",
             "run `bulkhead cluster restore` with the --socket of a bulkhead-manager; workers come back by themselves",
         ))
     }
 
-    async fn recover(
-        &self,
-        _: Request<wire::RecoverRequest>,
-    ) -> Result<Response<wire::RecoverResponse>, Status> {
+    async fn recover(&self, _: Request<wire::RecoverRequest>) -> Answer<wire::RecoverResponse> {
         Err(unsupported(
             "a cluster is recovered from a manager; this program is a worker",
             "run `bulkhead cluster recover` with the --socket of a manager that is left; workers come back by themselves",

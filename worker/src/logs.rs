@@ -28,61 +28,39 @@ pub(crate) enum LogError {
     Io(#[from] io::Error),
 }
 
-/// A task's log as somebody reads it who asked for some lines.
-#[derive(Debug)]
-pub(crate) struct Reading<'a> {
-    runtime: &'a Runtime,
+/// Reads the lines of a task's log that were asked for, and hands them to `send` in parts that fit a message. Ends with the log, when all is
+/// read and nothing is followed, or when `send` says that nobody takes more.
+pub(crate) async fn read<F: Future<Output = bool>>(
+    runtime: &Runtime,
     task: TaskId,
-    asked: &'a LogRequest,
-    reader: LogReader,
-    /// Read, and not taken yet.
-    waiting: VecDeque<LogLine>,
-    /// Whether all was read that was there: before that nobody knows which lines are the newest.
-    is_current: bool,
-    has_ended: bool,
-}
-
-impl<'a> Reading<'a> {
-    /// From the beginning.
-    pub(crate) fn new(runtime: &'a Runtime, task: TaskId, asked: &'a LogRequest) -> Self {
-        Reading {
-            runtime,
-            task,
-            asked,
-            reader: LogReader::default(),
-            waiting: VecDeque::new(),
-            is_current: false,
-            has_ended: false,
+    asked: &LogRequest,
+    mut send: impl FnMut(Vec<LogLine>) -> F,
+) -> Result<(), LogError> {
+    let (mut reader, mut waiting) = (LogReader::default(), VecDeque::new());
+    // Whether all was read that was there: before that nobody knows which lines are the newest.
+    let mut is_current = false;
+    loop {
+        reader.hold(runtime, task).await?;
+        let (step, lines) = reader.read()?;
+        waiting.extend(lines.into_iter().filter(|it| it.at >= asked.since));
+        if let (Some(tail), false) = (asked.tail, is_current) {
+            let tail = usize::try_from(tail).unwrap_or(usize::MAX);
+            waiting.drain(..waiting.len().saturating_sub(tail));
         }
-    }
-
-    /// The next lines, as many as fit a message; none once the log has ended, or all is taken and nothing is followed.
-    pub(crate) async fn next(&mut self) -> Result<Vec<LogLine>, LogError> {
-        loop {
-            if self.is_current && !self.waiting.is_empty() {
-                return Ok(part(&mut self.waiting));
+        let has_ended = step == Step::End || step == Step::CaughtUp && !asked.follow;
+        if has_ended {
+            waiting.extend(reader.unfinished());
+        } else if step == Step::CaughtUp && is_current {
+            sleep(FOLLOW_PERIOD).await;
+        }
+        is_current |= step != Step::More;
+        while is_current && !waiting.is_empty() {
+            if !send(part(&mut waiting)).await {
+                return Ok(());
             }
-            if self.has_ended {
-                return Ok(Vec::new());
-            }
-            self.reader.hold(self.runtime, self.task).await?;
-            let (step, lines) = self.reader.read()?;
-            let wanted = lines.into_iter().filter(|it| it.at >= self.asked.since);
-            self.waiting.extend(wanted);
-            if let (Some(tail), false) = (self.asked.tail, self.is_current) {
-                let tail = usize::try_from(tail).unwrap_or(usize::MAX);
-                let surplus = self.waiting.len().saturating_sub(tail);
-                self.waiting.drain(..surplus);
-            }
-            match step {
-                Step::More => {}
-                Step::CaughtUp if self.asked.follow && self.is_current => sleep(FOLLOW_PERIOD).await,
-                Step::CaughtUp if self.asked.follow => self.is_current = true,
-                Step::CaughtUp | Step::End => {
-                    self.waiting.extend(self.reader.unfinished());
-                    (self.is_current, self.has_ended) = (true, true);
-                }
-            }
+        }
+        if has_ended {
+            return Ok(());
         }
     }
 }

@@ -22,7 +22,7 @@ impl Secrets {
 
     /// Which are held.
     #[cfg(test)]
-    pub fn ids(&self) -> impl Iterator<Item = SecretId> {
+    pub(crate) fn ids(&self) -> impl Iterator<Item = SecretId> {
         self.0.keys().copied()
     }
 

@@ -151,8 +151,8 @@ impl TryFrom<wire::AssignedTask> for Assignment {
     type Error = Malformed;
 
     fn try_from(assigned: wire::AssignedTask) -> Result<Self, Malformed> {
-        let task = assigned.task.ok_or_else(|| missing("task"))?;
-        let spec = assigned.spec.ok_or_else(|| missing("spec"))?;
+        let task = assigned.task.ok_or_else(|| malformed("no task"))?;
+        let spec = assigned.spec.ok_or_else(|| malformed("no spec"))?;
         let lists = [
             spec.secrets.len(),
             spec.configs.len(),
@@ -165,9 +165,7 @@ impl TryFrom<wire::AssignedTask> for Assignment {
         }
         let named = spec.volumes.iter().filter(|it| !it.source.is_empty()).count();
         if (task.volumes.len(), assigned.volumes.len()) != (named, named) {
-            return Err(Malformed(
-                "another number of volumes than the service mounts".into(),
-            ));
+            return Err(malformed("another number of volumes than the service mounts"));
         }
         let (files, sites): (Vec<_>, Vec<_>) = spec.secrets.iter().partition(|it| it.tls_port == 0);
         let files = files.into_iter();
@@ -214,13 +212,10 @@ impl TryFrom<wire::Image> for Image {
     type Error = Malformed;
 
     fn try_from(image: wire::Image) -> Result<Self, Malformed> {
-        if image.layers.is_empty() || image.layers.len() > limits::IMAGE_LAYERS {
-            return Err(Malformed(format!(
-                "the image '{}' has {} layers; 1 to {} are possible",
-                image.name,
-                image.layers.len(),
-                limits::IMAGE_LAYERS
-            )));
+        let (name, count, most) = (&image.name, image.layers.len(), limits::IMAGE_LAYERS);
+        if !(1..=most).contains(&count) {
+            let why = format!("the image '{name}' has {count} layers; 1 to {most} are possible");
+            return Err(Malformed(why));
         }
         Ok(Image {
             id: id(&image.id)?,
@@ -232,16 +227,14 @@ impl TryFrom<wire::Image> for Image {
 }
 
 fn layer(layer: &wire::ImageLayer) -> Result<Layer, Malformed> {
-    if layer.size > limits::BLOB_BYTES {
-        return Err(Malformed(format!(
-            "a layer has {} bytes; {} are the most",
-            layer.size,
-            limits::BLOB_BYTES
-        )));
+    let (size, most) = (layer.size, limits::BLOB_BYTES);
+    if size > most {
+        let why = format!("a layer has {size} bytes; {most} are the most");
+        return Err(Malformed(why));
     }
     Ok(Layer {
         blob: digest(&layer.digest)?,
-        size: layer.size,
+        size,
         compression: compression(&layer.media_type)?,
         diff: digest(&layer.diff_id)?,
     })
@@ -263,6 +256,6 @@ pub(super) fn id<'a, T: TryFrom<&'a [u8], Error = ParseIdError>>(bytes: &'a [u8]
     T::try_from(bytes).map_err(|error| Malformed(error.to_string()))
 }
 
-fn missing(field: &str) -> Malformed {
-    Malformed(format!("no {field}"))
+fn malformed(why: &str) -> Malformed {
+    Malformed(why.to_owned())
 }

@@ -59,7 +59,8 @@ impl Reporter {
     }
 
     /// Whether the managers know everything.
-    pub fn is_idle(&self) -> bool {
+    #[cfg(test)]
+    fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.sent.is_empty()
     }
 }

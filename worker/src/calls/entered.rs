@@ -163,7 +163,7 @@ impl Entered<UdpSocket> {
 
 impl Entered<TcpStream> {
     /// Carries what client and program say, as far as the service lets it.
-    pub(super) async fn carry<C: End + 'static>(self, client: C) {
+    pub(super) async fn carry<C: End>(self, client: C) {
         let Some(site) = &self.site else {
             return self.carry_plain(client).await;
         };
@@ -179,7 +179,7 @@ impl Entered<TcpStream> {
         }
     }
 
-    async fn carry_plain<C: End + 'static>(self, mut client: C) {
+    async fn carry_plain<C: End>(self, mut client: C) {
         let (mut server, judge) = (self.server, self.judge);
         match judge.access() {
             Access::Refused => client.break_off(),

@@ -6,13 +6,13 @@
 
 use super::entered::Judge;
 use super::seen::{self, Edge};
-use crate::lock;
+use crate::{Duplex, lock};
 use bulkhead_identity::seam::{SystemEntropy, random};
 use bulkhead_proto::policy::{self, Access};
 use bulkhead_proto::text;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::header::{CONNECTION, HOST, HeaderName, UPGRADE};
+use http::header::{CONNECTION, HOST, UPGRADE};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
@@ -27,9 +27,7 @@ use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
-use tokio::io::{
-    AsyncRead, AsyncReadExt as _, AsyncWrite, Chain, Join, ReadHalf, WriteHalf, copy_bidirectional,
-};
+use tokio::io::{AsyncReadExt as _, copy_bidirectional};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -54,9 +52,6 @@ enum Failed {
     NotTaken(#[source] h2::Error),
 }
 
-/// A connection of which the first words were read, and are read again.
-type Begun<C> = Join<Chain<io::Cursor<Vec<u8>>, ReadHalf<C>>, WriteHalf<C>>;
-
 /// The first words of a connection.
 enum First {
     Client(Vec<u8>),
@@ -73,11 +68,8 @@ fn is_settings(greeting: &[u8]) -> bool {
 
 /// Waits for the first words. That a server of HTTP/2 greets says nothing yet. Of a client that is `judged` there are enough to tell which HTTP it
 /// speaks; one that is only watched may say a single letter and wait.
-async fn begin<C: AsyncRead + AsyncWrite + Unpin>(
-    mut client: C,
-    server: &TcpStream,
-    judged: bool,
-) -> (Begun<C>, First) {
+/// The connection that is given back has those words to be read again.
+async fn begin<C: Duplex>(mut client: C, server: &TcpStream, judged: bool) -> (impl Duplex + use<C>, First) {
     let (mut beginning, mut greeting) = ([0; BEGINNING], [0; 9]);
     let greets = async {
         let read = server.peek(&mut greeting).await?;
@@ -116,19 +108,13 @@ async fn begin<C: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Carries a connection whose requests are judged, to its end.
-pub(super) async fn carry<C>(client: C, server: TcpStream, judge: Judge)
-where
-    C: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+pub(super) async fn carry(client: impl Duplex, server: TcpStream, judge: Judge) {
     if let (client, First::Client(said)) = begin(client, &server, true).await {
         serve(client, &said, server, judge).await; // or both are closed: in HTTP the client speaks first
     }
 }
 
-async fn serve<C>(client: C, said: &[u8], server: TcpStream, judge: Judge)
-where
-    C: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+async fn serve(client: impl Duplex, said: &[u8], server: TcpStream, judge: Judge) {
     let program = match Program::begin(server, said.starts_with(HTTP2)).await {
         Ok(program) => program,
         Err(error) => return tracing::debug!(%error, "a program does not take a judged call"),
@@ -174,10 +160,7 @@ where
 }
 
 /// Carries a connection of which nothing is refused, and counts its requests if it is HTTP.
-pub(super) async fn watch<C>(client: C, mut server: TcpStream, judge: Judge)
-where
-    C: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+pub(super) async fn watch(client: impl Duplex, mut server: TcpStream, judge: Judge) {
     let (mut client, first) = begin(client, &server, false).await;
     let _open = match first {
         First::Client(said) if is_http(&said) => return serve(client, &said, server, judge).await,
@@ -224,7 +207,7 @@ impl Call {
             (Access::Requests, None) if listed => {}
             (Access::Requests, Some(why)) => {
                 self.judge.seen.refused(&edge, 1, "");
-                return Ok(refusal(StatusCode::BAD_REQUEST, &why.to_string()));
+                return Ok(refusal(StatusCode::BAD_REQUEST, &why));
             }
             (Access::Requests | Access::Refused, _) => return Ok(self.refuse(&edge, &method, &resource)),
         }
@@ -270,37 +253,26 @@ fn refusal(status: StatusCode, why: &str) -> Answer {
     answer
 }
 
-/// Why nobody can say what a request asks for.
-#[derive(Debug, thiserror::Error)]
-enum Unclear {
-    #[error("its path cannot be judged: {0}")]
-    Path(#[from] policy::PathError),
-    #[error("it names a whole address, as for a proxy; send the path alone")]
-    Address,
-    #[error("it has more than one header 'host'")]
-    Host,
-    #[error("its header '{0}' could make another request of it; leave it out")]
-    Disguised(HeaderName),
-    #[error("'_method' in its query could make another request of it; send that method itself")]
-    Method,
-}
-
-/// What a request asks for, where every program reads it in the same way.
-fn meaning<B>(request: &Request<B>) -> Result<Vec<u8>, Unclear> {
+/// What a request asks for, where every program reads it in the same way; or why nobody can say that.
+fn meaning<B>(request: &Request<B>) -> Result<Vec<u8>, String> {
     let (uri, headers) = (request.uri(), request.headers());
     if request.version() != Version::HTTP_2 && uri.authority().is_some() {
-        return Err(Unclear::Address);
+        return Err("it names a whole address, as for a proxy; send the path alone".into());
     }
     if headers.get_all(HOST).iter().nth(1).is_some() {
-        return Err(Unclear::Host);
+        return Err("it has more than one header 'host'".into());
     }
     if let Some(name) = headers.keys().find(|name| policy::is_disguise(name.as_str())) {
-        return Err(Unclear::Disguised(name.clone()));
+        return Err(format!(
+            "its header '{name}' could make another request of it; leave it out"
+        ));
     }
     if uri.query().is_some_and(policy::names_method) {
-        return Err(Unclear::Method);
+        return Err(
+            "'_method' in its query could make another request of it; send that method itself".into(),
+        );
     }
-    Ok(policy::resource(uri.path())?)
+    policy::resource(uri.path()).map_err(|error| format!("its path cannot be judged: {error}"))
 }
 
 /// Leaves out the wish for another protocol, but for web sockets: after a change to HTTP/2 further requests would not be seen. A server may do

@@ -1,6 +1,7 @@
 //! The last step of a call: into the called task, and bytes both ways until it ends.
 
 use super::address;
+use crate::Duplex;
 use bulkhead_launcher::twin;
 use bulkhead_proto::TaskId;
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -12,7 +13,6 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio_rustls::server::TlsStream;
 use tokio_util::io::poll_read_buf;
@@ -198,7 +198,7 @@ pub(super) fn exchange(socket: OwnedFd, task: TaskId, port: u16, client: Client)
 }
 
 /// An end of a call: a program's connection, or a stream to another node.
-pub(crate) trait End: AsyncRead + AsyncWrite + Unpin + Send {
+pub(crate) trait End: Duplex {
     /// Tells the program there that the call broke off: it did not close, so what came is not all.
     fn break_off(&mut self);
 

@@ -34,22 +34,24 @@ async fn give_files(far: &Far, folder: &Path) {
     }
 }
 
-async fn to_the_end(mut reading: Reading<'_>) -> Vec<LogLine> {
-    let mut lines = Vec::new();
-    loop {
-        match reading.next().await.expect("a log") {
-            part if part.is_empty() => return lines,
-            part => lines.extend(part),
-        }
-    }
+async fn ask(folder: &Path, asked: LogRequest) -> Vec<LogLine> {
+    ask_and(folder, asked, || {}).await
 }
 
-async fn ask(folder: &Path, asked: LogRequest) -> Vec<LogLine> {
+/// The same, with something that happens after the first part.
+async fn ask_and(folder: &Path, asked: LogRequest, meanwhile: impl FnOnce()) -> Vec<LogLine> {
     let (runtime, far, _events, _driver) = connected();
+    let (mut lines, mut meanwhile) = (Vec::new(), Some(meanwhile));
+    let take = |part| {
+        lines.extend(part);
+        meanwhile.take().into_iter().for_each(|it| it());
+        std::future::ready(true)
+    };
     tokio::select! {
-        lines = to_the_end(Reading::new(&runtime, TASK, &asked)) => lines,
+        read = read(&runtime, TASK, &asked, take) => read.expect("a log"),
         () = give_files(&far, folder) => unreachable!("it answers for ever"),
     }
+    lines
 }
 
 #[tokio::test]
@@ -108,27 +110,19 @@ async fn following_ends_with_the_task_and_crosses_files() {
     let folder = tempfile::tempdir().expect("folder");
     let mut log = writer(folder.path());
     log.append(Stream::Output, 1, b"first\n");
-    let (runtime, far, _events, _driver) = connected();
     let asked = LogRequest {
         follow: true,
         ..LogRequest::default()
     };
-    let mut reading = Reading::new(&runtime, TASK, &asked);
-    let seen = async {
-        let mut lines = reading.next().await.expect("what is there");
+    let meanwhile = || {
         // Just past one file, so that the reader must ask for the next.
         for _ in 0..5 {
             log.append(Stream::Output, 2, &[vec![b'x'; 30_000], b"\n".to_vec()].concat());
         }
         log.append(Stream::Output, 3, b"last");
         log.finish(4);
-        lines.extend(to_the_end(reading).await);
-        lines
     };
-    let lines = tokio::select! {
-        lines = seen => lines,
-        () = give_files(&far, folder.path()) => unreachable!("it answers for ever"),
-    };
+    let lines = ask_and(folder.path(), asked, meanwhile).await;
     assert!(
         folder.path().join("previous").exists(),
         "the log went on in a second file"

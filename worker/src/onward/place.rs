@@ -1,6 +1,7 @@
 //! Where logs go, and how they are handed over there.
 
 use super::format::{self, Entry};
+use crate::Duplex;
 use anyhow::{Context as _, ensure};
 use bulkhead_identity::outside::{self, Anchor};
 use bulkhead_identity::pem;
@@ -17,15 +18,12 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 /// A place takes something, or answers, within this time.
 const PATIENCE: Duration = Duration::from_secs(30);
-
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Where logs go.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,7 +39,7 @@ pub(crate) struct Sender {
     place: Place,
     anchor: Anchor,
     /// Of syslog, which has no answers.
-    open: Option<Box<dyn Stream>>,
+    open: Option<Box<dyn Duplex>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -116,7 +114,7 @@ impl Place {
         }
     }
 
-    async fn connect(&self, anchor: &Anchor) -> anyhow::Result<Box<dyn Stream>> {
+    async fn connect(&self, anchor: &Anchor) -> anyhow::Result<Box<dyn Duplex>> {
         let (at, none) = (&self.at, "there is no connection to where logs are sent");
         Ok(match self.is_secure {
             true => Box::new(outside::reach(at, anchor).await.context(none)?),

@@ -2,7 +2,7 @@
 
 use super::budget::Budget;
 use crate::carrier::Counts;
-use crate::logs::Reading;
+use crate::logs;
 use crate::runtime::Runtime;
 use bulkhead_proto::{TaskId, limits, wire};
 use std::sync::Arc;
@@ -88,16 +88,14 @@ impl LogStreams {
         up: &mpsc::Sender<wire::LogUp>,
     ) -> Result<(), String> {
         let task = TaskId::try_from(&request.task_id[..]).map_err(|error| error.to_string())?;
-        let mut log = Reading::new(&self.runtime, task, request);
-        loop {
-            let mut lines = log.next().await.map_err(|error| error.to_string())?;
+        let send = |mut lines: Vec<wire::LogLine>| async move {
             lines.iter_mut().for_each(|line| line.task_id = task.to_wire());
             let bytes = lines.iter().map(|line| line.text.len() + 32).sum();
             self.budget.take(bytes).await;
-            if lines.is_empty() || up.send(part(request, lines, "")).await.is_err() {
-                return Ok(());
-            }
-        }
+            up.send(part(request, lines, "")).await.is_ok()
+        };
+        let read = logs::read(&self.runtime, task, request, send).await;
+        read.map_err(|error| error.to_string())
     }
 }
 
