@@ -1,6 +1,6 @@
-//! The worker's side of the proxy: tells it what it goes by, and asks managers to vouch for the tasks' keys, which the proxy makes and keeps.
+//! The worker's side of its link to the proxy. It sends the proxy what to carry, and passes the proxy's questions on to a manager.
 //!
-//! The proxy is started with the first task that has a network, or the first published port. While there is no worker, it goes on with what
+//! The proxy is started with the first task that has a network, or the first published port. While no worker runs, the proxy goes on with what
 //! it was told last.
 
 use crate::link::Link;
@@ -118,7 +118,7 @@ async fn attend(
                         let is_full = asked.len() >= QUESTIONS;
                         asked.spawn(async move {
                             let answer = match is_full {
-                                true => To::Failure("too many ask at once; ask again".into()),
+                                true => To::Failure("too many questions to the managers at once; ask again".into()),
                                 false => answer(connected, question).await,
                             };
                             (number, answer)
@@ -155,7 +155,9 @@ async fn answer(connected: Option<Connected>, question: From) -> To {
                 return Ok(To::Certified(answer.into_inner()));
             }
             From::Look(request) => request,
-            From::Unopened(_) | From::Counted(_) => return Err(Status::internal("it is no question")),
+            From::Unopened(_) | From::Counted(_) => {
+                return Err(Status::internal("not a question"));
+            }
         };
         let mut client = LookClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES);
         let answer = Some(match request.kind() {

@@ -21,7 +21,7 @@ pub struct Config {
     /// Port of that address on which calls from tasks of other nodes arrive
     #[arg(long, value_name = "PORT", default_value_t = bulkhead_proto::limits::CALLS_PORT)]
     pub calls_port: u16,
-    /// Manager to join by itself, HOST:PORT; may be repeated
+    /// Manager to join without waiting for a command, HOST:PORT; may be repeated
     #[arg(long, value_name = "ADDRESS", requires = "ticket_file")]
     pub join: Vec<String>,
     /// File with the ticket for --join; waited for until it appears
@@ -31,7 +31,7 @@ pub struct Config {
     /// syslog+tcp://127.0.0.1:514 and otlp+http://127.0.0.1:4318
     #[arg(long, value_name = "PLACE")]
     pub send_logs: Option<Place>,
-    /// Certificate authority (PEM) by which that proves itself, besides those of the public web
+    /// Certificate authority (PEM) to trust for --send-logs, besides the public ones
     #[arg(long, value_name = "FILE", requires = "send_logs")]
     pub send_logs_ca: Option<PathBuf>,
     /// Name of this node [default: the host's]

@@ -1,4 +1,4 @@
-//! What this node says of itself. It guards nothing: managers show it and plan with it.
+//! The description of this node that managers show and schedule by. No decision about access depends on it.
 
 use bulkhead_launcher::message::{NodeFacts, Offer, Resource};
 use bulkhead_proto::wire;

@@ -1,4 +1,4 @@
-//! The one key file, and who may change it: renewal puts new credentials in, managers say where they are and what the cluster trusts.
+//! The worker's key file. Renewal writes new credentials into it, and a session writes the managers' addresses and the trusted roots.
 
 use crate::lock;
 use crate::upkeep::due;

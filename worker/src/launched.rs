@@ -1,4 +1,4 @@
-//! What both programs of this crate begin with: `bulkhead-launcher` starts them, and they shut themselves in before they do anything.
+//! The common start of worker and proxy: `bulkhead-launcher` starts them, and they confine themselves before they do anything else.
 
 use bulkhead_identity::log;
 use bulkhead_identity::process::{self, Program};

@@ -123,7 +123,7 @@ impl local_server::Local for Service {
 
     async fn unlock(&self, _: Request<wire::UnlockRequest>) -> Answer<wire::UnlockResponse> {
         Err(unsupported(
-            "a worker is never locked: what it keeps is its own key alone",
+            "a worker is never locked: it keeps nothing secret but its own key",
             "name the --socket of a bulkhead-manager",
         ))
     }

@@ -1,4 +1,5 @@
-//! The program as a member of a cluster: agent, session and what keeps it a member, until one of them ends or the node leaves.
+//! The worker as a member of a cluster. It runs the agent, the session, the proxy's link and the upkeep of its certificate, until one of them
+//! ends or the node leaves.
 
 use crate::agent::Agent;
 use crate::agent::shell::DISK;

@@ -37,7 +37,7 @@ pub enum RuntimeError {
     #[error("the launcher has closed its socket")]
     Closed,
     /// The answer does not fit the request: the two programs are of different versions.
-    #[error("the launcher's answer does not fit; launcher and worker must be of one version")]
+    #[error("the launcher sent an unexpected answer; launcher and worker must be of the same version")]
     Unfitting,
     /// A secret could not be handed over.
     #[error("the task's secrets could not be handed over")]

@@ -1,7 +1,7 @@
-//! What a worker knows of one task: a state that only rises, and what was seen of it.
+//! The observed state of one task, which only moves forward, and the events that move it.
 //!
-//! Only the worker that owns a task writes this; what is wanted of the task is the managers' to say. The two
-//! meet in [`crate::agent::plan`]. What is remembered across a restart is the status as it is reported.
+//! Only the worker that owns a task writes this state; the desired state is the managers'. [`crate::agent::plan`] compares the two. The status
+//! is stored across a restart in the form in which it is reported.
 
 use bulkhead_launcher::message::{ExitCause, ExitRecord};
 pub(crate) use bulkhead_proto::wire::{TaskState as State, TaskStatus as Observed};

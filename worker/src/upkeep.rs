@@ -1,5 +1,5 @@
-//! What keeps this node a member: it remembers where managers are, trusts what the cluster trusts, and renews its certificate long before that
-//! ends. Where no manager takes it any more, since its certificate ended or its root was rotated away while it was off, it comes back by its key.
+//! Keeps this node a member: stores the managers' addresses and the cluster's roots, and renews the certificate long before it expires. If the
+//! certificate expired, or its root was rotated away while the node was off, the node enrols again with its key.
 
 use crate::chain;
 use crate::keep::Keep;
@@ -48,7 +48,7 @@ async fn follow(keep: &Keep, mut told: watch::Receiver<Managers>) {
     loop {
         let now = told.borrow_and_update().clone();
         if let Err(error) = keep.follow(&now) {
-            tracing::error!(error = %chain(&*error), "what managers told could not be kept");
+            tracing::error!(error = %chain(&*error), "could not store the managers' addresses and roots");
             sleep(RETRY).await;
         } else if told.changed().await.is_err() {
             return;
@@ -148,7 +148,7 @@ async fn by_key(member: &Member, acquaintance: &Acquaintance) -> bool {
             },
             Err(error) => {
                 is_decided |= !error.is_undecided();
-                tracing::info!(manager = manager.address, error = %chain(&error), "not taken back there");
+                tracing::info!(manager = manager.address, error = %chain(&error), "this manager did not take the node back");
             }
         }
     }

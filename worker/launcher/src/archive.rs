@@ -1,5 +1,5 @@
-//! Files of a task or volume as a tar archive, written and read inside its sandbox, with its rights. What is on the way may change while it
-//! is read, and whatever the archive says can reach only what the sandbox has.
+//! Copies the files of a task or volume as a tar archive. This runs inside the sandbox with the task's rights, so an archive can reach only what
+//! the sandbox can. Files may change while they are read.
 
 use crate::message::Copy;
 use crate::place::if_there;

@@ -1,10 +1,10 @@
 //! File systems in files, for volumes that have a size.
 //!
-//! What a volume may take is the size of its file, which is set aside when it is made: nothing of the node's own file system has to be able
-//! to count for users or folders. The kernel shows the file as a disk (loop(4)), for as long as anything is mounted of it.
+//! Such a volume is an ext4 file system in a file of that size, whose room is reserved when it is made. So the node's own file system needs no
+//! quotas. The kernel shows the file as a loop device (loop(4)) for as long as it is mounted anywhere.
 //!
-//! What tasks write is in one folder, which the kernel encrypts with the volume's key (fscrypt: Documentation/filesystems/fscrypt.rst). The
-//! key comes from the managers with each use, and the kernel forgets it when nothing is mounted any more.
+//! Tasks write into one folder of it, which the kernel encrypts with the volume's key (fscrypt: Documentation/filesystems/fscrypt.rst). The
+//! managers send the key with each use, and the kernel forgets it with the last unmount.
 
 use crate::clock;
 use crate::id_range::IMAGE_RANGE;

@@ -1,7 +1,7 @@
-//! What a launcher keeps outside of its data folder, and how that goes: control groups, and claims of ids.
+//! Cleans up what a launcher keeps outside of its data folder: control groups, and claims of id ranges.
 //!
-//! A launcher that ends without a task removes both. After a crash, or before a machine leaves for good, [`forget`]
-//! does, and ends whatever still runs of the folder's tasks.
+//! A launcher that ends without tasks removes both itself. After a crash, or before a machine leaves for good, [`forget`] removes them, and
+//! kills the folder's tasks that still run.
 
 use crate::clock;
 use crate::id_range::release_claims;

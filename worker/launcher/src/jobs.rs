@@ -1,6 +1,7 @@
-//! Processes that unpack, verify and remove, and who waits for them.
+//! The queue of jobs that unpack, verify and remove layers and volumes, and of the requests that wait for them.
 //!
-//! Only they touch what images brought and tasks wrote. One works on one layer or volume at a time; a few work side by side.
+//! Each job is a confined process; nothing else touches files that images brought or tasks wrote. A layer or volume has one job at a time, and a
+//! few jobs run side by side.
 
 use crate::clock;
 use crate::connection::Connection;

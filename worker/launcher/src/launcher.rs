@@ -1,4 +1,4 @@
-//! From the command line to the loop.
+//! The launcher's command line and start-up: it opens the data folder, finds the control groups, and hands over to the loop in `server`.
 
 use crate::id_range::{IdRanges, taken_by_accounts};
 use crate::jobs::Jobs;
@@ -51,14 +51,14 @@ pub struct Options {
     /// User and group id that the proxy runs as, which carries the tasks' calls
     #[arg(long, value_name = "ID", default_value_t = DEFAULT_PROXY_UID, value_parser = clap::value_parser!(u32).range(1..))]
     proxy_uid: u32,
-    /// The file in which this host says what of its own files tasks may have: a path on each line, with 'read-only' behind it where that
-    /// is meant
+    /// File that lists the host's paths that tasks may be given: one on each line, followed by 'read-only' if tasks must not write
+    /// there
     #[arg(long, value_name = "FILE", default_value = "/etc/bulkhead/offers")]
     offers: PathBuf,
-    /// Instead of running: ends and removes whatever an ended launcher left of this folder's tasks
+    /// Do not run; kill and remove all tasks that an earlier launcher left in this data folder
     #[arg(long)]
     pub forget: bool,
-    /// The same, and deletes the folder with images, volumes and the worker's key
+    /// Like --forget, and also delete the data folder with images, volumes and the worker's key
     #[arg(long)]
     pub delete: bool,
     /// Further arguments for the worker

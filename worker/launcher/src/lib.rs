@@ -5,8 +5,8 @@
 //! ([`message`]). The worker uses [`message`], [`connection`], [`log_file`] and [`twin`]; the rest is
 //! the program's.
 //!
-//! To review what has root's power, begin with `spec`, which says what can be asked for, and `server`, which answers. Follow a task through
-//! `supervisor` and `sandbox::mounts` to `sandbox::confine`, where its privileges end. What strangers wrote is read in `unpack` alone.
+//! To review the code that runs as root, begin with `spec`, which validates requests, and `server`, which answers them. Follow a task through
+//! `supervisor` and `sandbox::mounts` to `sandbox::confine`, where its privileges end. Archives from images are parsed in `unpack` alone.
 
 pub mod connection;
 pub mod log_file;

@@ -1,4 +1,4 @@
-//! What this kernel and machine offer, and what is done where something is missing.
+//! Probes the features of this kernel and machine, and names the fallback for each one that is missing.
 
 use crate::disk;
 use crate::message::NodeFacts;
@@ -19,7 +19,7 @@ pub(crate) fn probe(cgroups: &Groups, memory_limit: Option<u64>, power: Power, o
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let total = meminfo_total(&read("/proc/meminfo"));
     let landlock_abi = sys::landlock_abi();
-    // A plain user offers nothing of the host: he has no file that is more than his own programs' anyway.
+    // A plain user offers nothing of the host: such a user has no file that the user's own programs could not read anyway.
     let wants_network = offers.network && is_root;
     let mut facts = NodeFacts {
         kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),

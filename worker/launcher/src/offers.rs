@@ -1,7 +1,7 @@
-//! What a host offers of its own to tasks: folders, files and devices, its network, and what it has so many of.
+//! Reads the file in which a host offers folders, files, devices, its network and counted resources (such as GPUs) to tasks.
 //!
-//! Only the host's root writes it down, and nothing that comes over the network changes it: a cluster that was taken over reaches no more of
-//! its hosts than is offered there.
+//! Only the host's root can write that file, and no request changes it. So an attacker who controls the cluster gets no more of a host than
+//! is offered there.
 
 use crate::message::{MAX_OFFER_BYTES, MAX_OFFERS, Offer, Resource};
 use crate::place::if_there;
@@ -74,7 +74,7 @@ fn parse(text: &str) -> anyhow::Result<Offers> {
         let path = short.unwrap_or(line).trim_end();
         if !is_plain(path) {
             bail!(
-                "line {number}: '{path}' is no plain path; write one like: /srv/media {READ_ONLY}, or {NETWORK}, or gpu=2"
+                "line {number}: '{path}' is not an absolute, plain path; write one like: /srv/media {READ_ONLY}, or {NETWORK}, or gpu=2"
             );
         }
         offers.paths.push(Offer {

@@ -1,7 +1,7 @@
-//! How root makes folders and files: closed from the first instant, through descriptors, never through a link.
+//! How root makes folders and files safely: with their final mode from the start, through descriptors, and never through a link.
 //!
-//! What somebody else can reach while it is still open, or can put a link into, root would follow for them. A launcher in a
-//! container may neither change owners nor pass over modes; so what is to be another user's is made as that user.
+//! If another user could write into a new folder for a moment, that user could plant a link that root then follows. A launcher in a container may
+//! neither change owners nor override modes, so it makes another user's files as that user.
 
 use crate::sandbox::mounts::Owner;
 use rustix::fs::{AtFlags, CWD, Gid, Mode, OFlags, Uid, chownat, fchmod, fstat, openat};

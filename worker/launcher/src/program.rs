@@ -1,5 +1,5 @@
-//! The programs beside the launcher, worker and proxy, as its children: each started with one socket and hardly a right, and started again when
-//! it ends.
+//! The launcher's two long-lived children, worker and proxy. Each is started with one socket and almost no privileges, and is restarted when it
+//! ends.
 
 use crate::clock;
 use crate::connection::Connection;
@@ -207,7 +207,9 @@ impl Child {
                 return Some((asker, request, descriptors));
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
-            Err(error) => tracing::warn!(program = %self.name(), %error, "it sent something unreadable"),
+            Err(error) => {
+                tracing::warn!(program = %self.name(), %error, "unreadable request")
+            }
             Ok(None) => {}
         }
         self.disconnect();
@@ -230,7 +232,7 @@ impl Child {
                 Ok(()) => drop(self.outgoing.pop_front()),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && may_wait => return,
                 Err(error) => {
-                    tracing::warn!(program = %self.name(), %error, "it cannot be told; it will be started again");
+                    tracing::warn!(program = %self.name(), %error, "the program does not take messages; it will be restarted");
                     self.disconnect();
                 }
             }

@@ -1,7 +1,7 @@
-//! After a restart: what is written down against what there is.
+//! After a restart the launcher compares its records with the processes and control groups that exist.
 //!
-//! A task whose supervisor lives is adopted; one whose supervisor is gone has ended; what
-//! nobody wrote down is killed and removed, before anything new is started.
+//! It adopts a task whose supervisor still runs, and records a task without one as ended. It kills and removes whatever has no record, before
+//! it starts anything new.
 
 use crate::connection::Connection;
 use crate::message::TaskState;

@@ -1,7 +1,6 @@
-//! This program under other names.
+//! The roles that this program plays under other names: supervisor, unpacker, watcher of an exec, and first stage of worker and proxy.
 //!
-//! For each piece of work beside its loop the launcher starts itself again: from a copy in memory that nobody can change, without its
-//! environment, and with one socket, over which it says what to do.
+//! The launcher starts each from a sealed copy of itself in memory, with an empty environment and one socket, over which it sends the order.
 
 use crate::connection::{Connection, take_channel};
 use crate::message::Refusal;
@@ -92,7 +91,7 @@ pub(crate) fn start(command: &mut Command) -> io::Result<(Connection, Process)> 
 /// The next descriptor that came beside an order.
 pub(crate) fn next(beside: &mut impl Iterator<Item = OwnedFd>) -> Result<OwnedFd, Refusal> {
     let descriptor = beside.next().ok_or(io::ErrorKind::InvalidInput);
-    descriptor.step("receive what it needs")
+    descriptor.step("receive the descriptors of its order")
 }
 
 /// Does what this process was started for. `None` where its name is that of the launcher itself.

@@ -1,4 +1,4 @@
-//! What a task may ask for: every field checked before anything is made of it.
+//! Validates the spec of a task. The launcher checks every field before it acts on any.
 
 use crate::id_range::IDS;
 use crate::message::{FileOwner, MAX_DESTINATIONS, Network, Refusal, SecretFile, TaskSpec, WORKLOAD_API};
@@ -107,14 +107,14 @@ fn places(spec: &TaskSpec) -> Result<(), Refusal> {
         )?;
         rule(
             !mounts::is_every_tasks(&device.path),
-            "a device cannot take the place of what every task has in /dev",
+            "a device cannot replace what every task has in /dev",
         )?;
     }
     let own_settings = spec.options.sysctls.iter();
     let own_settings = own_settings.filter(|(name, _)| name.starts_with("net."));
     rule(
         !spec.host_network || (spec.network.is_none() && own_settings.count() == 0),
-        "a task in the network of its host has none of its own, nor settings of it",
+        "a task in the host's network cannot have a network of its own, nor net.* settings",
     )?;
     let files = spec.secrets.iter().map(|it| it.path.as_str());
     let mut places = BTreeSet::new();
@@ -127,7 +127,7 @@ fn places(spec: &TaskSpec) -> Result<(), Refusal> {
             !RESERVED.iter().any(|name| below(path, name)),
             "nothing can be put into /proc, /sys, /dev, /run/secrets or /workload-api.sock",
         )?;
-        rule(places.insert(path), "two tmpfs, volumes or files have one place")?;
+        rule(places.insert(path), "two mounts or files have the same path")?;
     }
     Ok(())
 }
@@ -140,7 +140,7 @@ fn limits(spec: &TaskSpec) -> Result<(), Refusal> {
     )?;
     rule(
         limits.memory_bytes <= 1 << 48,
-        "the memory limit is beyond any machine",
+        "the memory limit is above 256 TiB",
     )?;
     rule(
         (1..=100_000).contains(&limits.pids),
@@ -199,7 +199,10 @@ fn network(network: &Network) -> Result<(), Refusal> {
         && network.names.iter().all(|(name, _)| is_name(name, 253))
         && addresses.all(|it| own(it) && *it != network.address)
         && own(&network.address);
-    rule(fits, "the task can call nobody, or too many names and addresses")
+    rule(
+        fits,
+        "a name or address to call is invalid, or there are too many",
+    )
 }
 
 /// Whether a text is 1 to `most` letters, digits, `.`, `_` or `-`.

@@ -1,5 +1,5 @@
-//! The addresses of a task's network in IPv6: each of IPv4 has a twin, whose last four bytes it is (RFC 6052, section 2.2). So whoever knows
-//! the one knows the other, and nobody has to hand out two.
+//! IPv6 addresses in a task's network. Each IPv4 address has a twin in IPv6 that ends with its four bytes (RFC 6052, section 2.2), so one
+//! follows from the other and only one has to be handed out.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

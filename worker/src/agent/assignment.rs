@@ -165,7 +165,7 @@ impl TryFrom<wire::AssignedTask> for Assignment {
         }
         let named = spec.volumes.iter().filter(|it| !it.source.is_empty()).count();
         if (task.volumes.len(), assigned.volumes.len()) != (named, named) {
-            return Err(malformed("another number of volumes than the service mounts"));
+            return Err(malformed("its volumes do not match the service's mounts"));
         }
         let (files, sites): (Vec<_>, Vec<_>) = spec.secrets.iter().partition(|it| it.tls_port == 0);
         let files = files.into_iter();

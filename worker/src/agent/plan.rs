@@ -193,7 +193,7 @@ fn absent(world: &World, assignment: &Assignment, strangers: bool, plan: &mut Pl
 /// Whether all layers are unpacked; asks for what is missing.
 fn prepared(world: &World, assignment: &Assignment, plan: &mut Plan) -> bool {
     let Some(image) = world.assignments.whole_image(assignment) else {
-        let reason = "its image came with no assignment; the managers no longer have it".into();
+        let reason = "its image was not sent with the assignment; the managers no longer have it".into();
         plan.events.push((assignment.task, Event::Refused { reason }));
         return false;
     };

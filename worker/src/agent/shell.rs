@@ -43,7 +43,7 @@ const RETRY: Duration = Duration::from_secs(2);
 /// Finds what a lost event left behind.
 const RESYNC: Duration = Duration::from_secs(10);
 /// What an error of the disk is about.
-pub(crate) const DISK: &str = "the worker's records and images";
+pub(crate) const DISK: &str = "could not read or write the worker's records and images";
 
 /// Fetches blobs from a manager.
 pub trait Fetch: Send + Sync + 'static {

@@ -1,4 +1,4 @@
-//! From an assignment and its image to what the launcher is asked to start.
+//! Translates an assignment and its image into the spec that the launcher is asked to start.
 
 use super::assignment::{self, Assignment, Image};
 use crate::calls::address;

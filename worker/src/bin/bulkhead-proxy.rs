@@ -18,7 +18,7 @@ struct Arguments {
     /// HTTP proxy for calls of tasks to places outside of the cluster, like http://proxy.example.com:3128
     #[arg(long, env = "HTTPS_PROXY", hide_env_values = true, value_name = "URL")]
     https_proxy: Option<String>,
-    /// Places that are called without it: names, with all below them, and IPv4 addresses and networks
+    /// Destinations that are called without the HTTP proxy: names with their subdomains, IPv4 addresses and networks
     #[arg(long, env = "NO_PROXY", value_name = "LIST")]
     no_proxy: Option<String>,
 }

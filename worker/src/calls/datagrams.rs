@@ -1,5 +1,5 @@
-//! Datagrams (UDP) of tasks and to tasks. They have no connection: who says something to whom begins an exchange, which ends when both have
-//! been silent for a while. All of one exchange go to the same replica.
+//! UDP from and to tasks. Datagrams have no connection, so the first one between two addresses begins an *exchange*, which ends when both
+//! sides have been silent for a while. All datagrams of one exchange go to the same replica.
 
 use super::Calls;
 use super::between::Stream;

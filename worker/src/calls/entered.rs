@@ -1,4 +1,4 @@
-//! Connections into tasks of this node, with what their service lets the caller say in them.
+//! Opens a connection into a task of this node, and applies the policy of the task's service to what the caller sends.
 
 use super::inside::{self, Client, End};
 use super::seen::{Edge, Seen};

@@ -1,8 +1,7 @@
-//! Calls of which each request is judged: where the called service's policy names methods and paths.
+//! Proxies HTTP request by request, where the policy of the called service names methods and paths.
 //!
-//! Each connection of a caller has one of its own to the program, which speaks the same version of HTTP and ends with it. So everything that
-//! holds for a connection is as without this, and no request can get into another caller's. A request is judged by what the called program
-//! will read: one that could be read in two ways is refused.
+//! Each connection of a caller gets a connection of its own to the program, with the same version of HTTP and the same lifetime. So no request
+//! can get into another caller's connection. A request is checked as the program will read it, and one that could be read in two ways is refused.
 
 use super::entered::Judge;
 use super::seen::{self, Edge};
@@ -117,7 +116,7 @@ pub(super) async fn carry(client: impl Duplex, server: TcpStream, judge: Judge) 
 async fn serve(client: impl Duplex, said: &[u8], server: TcpStream, judge: Judge) {
     let program = match Program::begin(server, said.starts_with(HTTP2)).await {
         Ok(program) => program,
-        Err(error) => return tracing::debug!(%error, "a program does not take a judged call"),
+        Err(error) => return tracing::debug!(%error, "the called program does not accept an HTTP connection"),
     };
     let call = Arc::new(Call {
         judge,
@@ -151,7 +150,7 @@ async fn serve(client: impl Duplex, said: &[u8], server: TcpStream, judge: Judge
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "a judged call ended early");
+        tracing::debug!(%error, "an HTTP connection whose requests are checked ended early");
     }
     let upgraded = lock(&call.upgraded).take();
     if let Some(web_socket) = upgraded {
@@ -326,7 +325,7 @@ impl Program {
         let (over, switched) = (ended.clone(), switches.clone());
         let end = move |ended: hyper::Result<()>| {
             if let Err(error) = ended {
-                tracing::debug!(%error, "a program broke a judged call off");
+                tracing::debug!(%error, "the called program broke off an HTTP connection");
             }
             if !switched.load(Ordering::Relaxed) {
                 over.cancel();

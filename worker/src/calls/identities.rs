@@ -1,5 +1,5 @@
-//! The keys and certificates of this node's tasks, and of what enters by its published ports: made here, vouched for by a manager, renewed
-//! after half of their life.
+//! The keys and certificates of this node's tasks, and the one for calls that enter by published ports. The proxy makes the keys, a manager
+//! signs them, and each is renewed after half of its life.
 
 use crate::link::Worker;
 use crate::lock;
@@ -133,7 +133,7 @@ impl Identities {
             .await?
             .map_err(|why| anyhow!("no manager vouches for them: {why}"))?;
         let ToProxy::Certified(answer) = answer else {
-            bail!("no manager vouches for them: another answer than to what was asked");
+            bail!("no manager vouches for them: the worker's answer does not match the question");
         };
         self.trust(answer.issuers)?;
         let made = parties.iter().zip(keys).zip(answer.certificates);

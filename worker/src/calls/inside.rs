@@ -1,4 +1,4 @@
-//! The last step of a call: into the called task, and bytes both ways until it ends.
+//! The last step of a call: connects to the program inside the called task, and copies bytes both ways until the call ends.
 
 use super::address;
 use crate::Duplex;

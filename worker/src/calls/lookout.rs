@@ -1,7 +1,7 @@
-//! The cluster as tasks see it whose service may look at it: a part of Docker's API, by HTTP at `cluster.internal:2375`. Reverse proxies and
-//! monitoring programs that know a swarm find their way so, without the socket of an engine, which would make them root of its host.
+//! A read-only part of Docker's API at `cluster.internal:2375`, for tasks whose service may see the cluster. Reverse proxies and monitors that know
+//! Swarm can discover services through it without an engine's socket, which would make them root of its host.
 //!
-//! The worker asks managers for it. Lists are kept for a moment: however often programs ask, managers are asked once a second.
+//! The worker fetches the lists from a manager. They are cached, so managers are asked at most once a second.
 
 use super::address;
 use super::local_task::LocalTask;
@@ -37,7 +37,7 @@ pub(super) const CONNECTIONS: usize = 8;
 const PAGES: usize = 1_000;
 /// Why there is nothing to see.
 const NOBODY: &str = "no manager answers now; ask again";
-const OTHER: &str = "another answer than to what was asked";
+const OTHER: &str = "the worker's answer does not match the question";
 
 /// One whole list, or the state of the cluster; or why there is none.
 type Heard = Result<Arc<Answer>, String>;

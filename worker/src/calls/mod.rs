@@ -172,7 +172,7 @@ pub(crate) async fn run(shared: Arc<Calls>, node: NodeId, door: SocketAddr) -> I
         match kept {
             Ok(all) => again |= !all,
             Err(error) => {
-                tracing::warn!(error = %chain(&*error), "tasks cannot prove themselves to other nodes yet");
+                tracing::warn!(error = %chain(&*error), "tasks have no certificates for calls to other nodes yet");
                 again = true;
             }
         }

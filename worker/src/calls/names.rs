@@ -1,6 +1,6 @@
-//! Answers the questions of tasks for names (DNS, RFC 1035): those of the services and places outside that they call, and no others.
+//! The DNS server of tasks (RFC 1035). It knows the services and outside hosts that the task may call, and no other name.
 //!
-//! Most programs find these in their hosts file. What asks by packet gets the same here, and for every other name at once that there is none.
+//! Most programs find these names in their hosts file. Those that use DNS get the same addresses here, and NXDOMAIN at once for any other name.
 
 use std::net::Ipv4Addr;
 

@@ -1,7 +1,7 @@
-//! What a task calls outside of the cluster: by names, which this node resolves anew for each connection, and by addresses.
+//! Calls from a task to hosts outside of the cluster, by name or by address. The node resolves a name anew for each connection.
 //!
-//! A program gets an address of the task's own network for each name, so that what it connects to says which name it meant. The rule is
-//! about the name, whatever that leads to by now; where it leads to a node, nobody is called.
+//! Each name gets an address in the task's own network, so the address that a program connects to tells which name it meant. The egress rule
+//! applies to the name, whatever it resolves to; a name that resolves to a node of the cluster is refused.
 
 use super::address;
 use super::table::Party;
@@ -137,7 +137,8 @@ async fn addresses(host: &str, port: u16, nodes: &BTreeSet<IpAddr>) -> io::Resul
         egress::is_inward(ip) || nodes.contains(&ip) || is_own(*address)
     };
     let is_outside = !found.is_empty() && !found.iter().any(is_inward);
-    let refused = || io::Error::new(io::ErrorKind::PermissionDenied, "it is not outside");
+    let why = "the name does not resolve to an address outside of the cluster";
+    let refused = || io::Error::new(io::ErrorKind::PermissionDenied, why);
     is_outside.then_some(found).ok_or_else(refused)
 }
 

@@ -1,4 +1,4 @@
-//! Sockets inside of tasks, asked for ahead: each connection into a task would wait for its launcher and supervisor otherwise.
+//! A stock of sockets inside each task's network. Without it, each connection into a task would wait for the launcher and the supervisor.
 
 use crate::lock;
 use crate::runtime::{Runtime, launched};

@@ -1,4 +1,4 @@
-//! One call to one of several replicas: the least busy one that takes it.
+//! Gives a call to the least busy replica that accepts it, on this node or another, and carries it there.
 
 use super::between::Stream;
 use super::entered::{Entered, Socket, until};

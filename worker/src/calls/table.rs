@@ -1,4 +1,4 @@
-//! Who here calls whom, as one value that is replaced whole.
+//! The table of which task on this node may call what, and who may call it. Each update from the worker replaces it whole.
 
 use super::address;
 use crate::proxy::balancer::Backend;

@@ -1,4 +1,4 @@
-//! A company's proxy on the way out (CONNECT, RFC 9110, section 9.3.6), as the variables `HTTPS_PROXY` and `NO_PROXY` name it.
+//! Connects to hosts outside through the HTTP proxy that `HTTPS_PROXY` and `NO_PROXY` describe (CONNECT, RFC 9110, section 9.3.6).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

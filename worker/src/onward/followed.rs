@@ -1,4 +1,4 @@
-//! The logs that are sent on, each read as far as it goes.
+//! Reads the logs that are forwarded, each task's in turn.
 
 use super::format::Entry;
 use super::sent::Sent;

@@ -1,4 +1,4 @@
-//! How lines are written down for others.
+//! The formats of forwarded logs: syslog, JSON lines and OpenTelemetry.
 
 use super::Source;
 use bulkhead_docker::view::time;

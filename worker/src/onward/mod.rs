@@ -1,7 +1,7 @@
-//! Tasks' logs, sent on to where this host's administrator says: a file, syslog or OpenTelemetry.
+//! Forwards the logs of tasks to a file, to syslog or to OpenTelemetry, as `--send-logs` says.
 //!
-//! There is no queue: what was not taken yet is read again from the tasks' own log files, which keep as much as they do for `service logs`. A place that is
-//! away for longer loses lines, and is told how many files of them.
+//! There is no queue: lines that the receiver has not taken yet are read again from the tasks' own log files. A receiver that is away for longer than
+//! those files reach back loses lines, and is told how many files were overwritten.
 
 mod followed;
 mod format;

@@ -1,4 +1,4 @@
-//! Where logs go, and how they are handed over there.
+//! The receiver of forwarded logs: its address, and how lines are sent to it.
 
 use super::format::{self, Entry};
 use crate::Duplex;
@@ -115,7 +115,7 @@ impl Place {
     }
 
     async fn connect(&self, anchor: &Anchor) -> anyhow::Result<Box<dyn Duplex>> {
-        let (at, none) = (&self.at, "there is no connection to where logs are sent");
+        let (at, none) = (&self.at, "could not connect to the log receiver");
         Ok(match self.is_secure {
             true => Box::new(outside::reach(at, anchor).await.context(none)?),
             false => Box::new(outside::reach_plain(at).await.context(none)?),
@@ -134,7 +134,7 @@ impl Place {
         let _moving = AbortOnDropHandle::new(tokio::spawn(connection));
         let answer = sender.send_request(request).await;
         Ok(answer
-            .context("the exchange with where logs are sent failed")?
+            .context("the HTTP exchange with the log receiver failed")?
             .status())
     }
 }
@@ -154,7 +154,7 @@ impl Sender {
             Kind::Otlp(path) => {
                 let request = format::otlp(node, entries).to_string();
                 let status = within(self.place.post(&self.anchor, path, request)).await??;
-                ensure!(!RETRYABLE.contains(&status), "it answers {status}");
+                ensure!(!RETRYABLE.contains(&status), "the log receiver answers {status}");
                 if !status.is_success() {
                     tracing::warn!(%status, lines = entries.len(), "logs were turned away, and are not sent again");
                 }

@@ -1,4 +1,4 @@
-//! How far each task's log was taken, so that a worker that starts again goes on there.
+//! Records how far each task's log was forwarded, so that a restarted worker continues there.
 
 use bulkhead_identity::store::replace;
 use bulkhead_proto::TaskId;
@@ -52,7 +52,7 @@ impl Sent {
             return;
         }
         if let Err(error) = replace(&self.file, text.as_bytes()) {
-            tracing::debug!(%error, "how far logs were sent on is not written down");
+            tracing::debug!(%error, "could not record how far logs were sent");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The proxy's life: it goes by what the worker tells, and goes on while there is none.
+//! The main loop of the proxy. It follows what the worker tells it, and keeps carrying calls while no worker runs.
 //!
-//! It has the keys of this node's tasks, which it makes itself, and those of web sites whose TLS ends here. It has nothing of the node's: no key,
-//! no other secret, no session with a manager.
+//! The proxy holds the keys of this node's tasks, which it makes itself, and those of web sites whose TLS ends here. It has neither the node's
+//! key, nor any other secret, nor a session with a manager.
 
 use super::{Place, Proxy, published};
 use crate::calls::way_out::WayOut;
@@ -28,7 +28,7 @@ use tokio::time::sleep;
 /// Ports that could not be opened are tried again after this time.
 const RETRY: Duration = Duration::from_secs(2);
 /// Why the proxy ends when it does not understand the worker.
-const UNFITTING: &str = "the worker said what does not fit; worker and proxy must be of one version";
+const UNFITTING: &str = "the worker sent an unexpected message; worker and proxy must be of the same version";
 
 type ToWorker = Link<FromProxy, ToProxy>;
 
@@ -128,7 +128,7 @@ impl Desk {
                 }
                 let key_ring = self.member.key_ring;
                 if (Membership { key_ring, ..member }) != self.member {
-                    bail!("this node is another one now");
+                    bail!("the node's identity or address has changed; the proxy starts anew");
                 }
             }
             To::Carried(carried) => {

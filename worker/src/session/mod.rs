@@ -79,7 +79,7 @@ enum End {
     Closed,
     #[error("the manager was silent for {} ms", SESSION_SILENCE.as_millis())]
     Silent,
-    #[error("the manager sent {0}, which does not fit")]
+    #[error("the manager sent {0}, which is not expected")]
     Unfitting(&'static str),
     #[error(transparent)]
     Assignments(#[from] AssignmentError),
@@ -213,7 +213,7 @@ impl Session {
         let opened = self.beside_agent(timeout(open, opened)).await;
         let (down, first) = opened.ok_or(End::AgentEnded)?.map_err(|_| End::Late)??;
         let Some(Down::Welcome(welcome)) = first.message else {
-            return Err(End::Unfitting("another first message than a welcome"));
+            return Err(End::Unfitting("a first message that is not a welcome"));
         };
         if welcome.node_id != self.identity.subject().node.as_bytes() {
             return Err(End::Unfitting("another node's welcome"));

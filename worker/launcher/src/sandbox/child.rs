@@ -1,4 +1,4 @@
-//! A process of ours in namespaces of its own, which begins when this one has given it what it cannot take itself.
+//! Forks a child into new namespaces. The child waits until its parent has set up what only the parent can: id maps, control groups, the network.
 
 use super::Step;
 use super::process::Process;
@@ -35,7 +35,7 @@ pub(crate) fn start<T>(
     };
     drop((go_end, report_end));
     let begun = prepare(&process).and_then(|prepared| {
-        go.write_all(&[1]).step("let it go")?;
+        go.write_all(&[1]).step("let the new process start")?;
         hear(report, within).map(|()| prepared)
     });
     if begun.is_err() {
@@ -50,11 +50,11 @@ fn hear(mut report: PipeReader, within: Option<Duration>) -> Result<(), Refusal>
     let until = within.map(|it| clock::monotonic() + it);
     let (mut failure, mut part) = (Vec::new(), [0; 4_096]);
     loop {
-        if !clock::readable(&report, until).step("hear from it")? {
-            let late = "it did not begin in time: the task is short of processor time, or stops it";
+        if !clock::readable(&report, until).step("read the new process's report")? {
+            let late = "the process did not start in time: the task lacks processor time, or stopped it";
             return Err(Refusal::new(RefusalCode::StartFailed, late));
         }
-        match report.read(&mut part).step("hear from it")? {
+        match report.read(&mut part).step("read the new process's report")? {
             0 => break,
             read => failure.extend_from_slice(&part[..read]),
         }
@@ -62,7 +62,7 @@ fn hear(mut report: PipeReader, within: Option<Duration>) -> Result<(), Refusal>
     if failure.is_empty() {
         return Ok(());
     }
-    let unclear = || Refusal::new(RefusalCode::StartFailed, "the sandbox was not completed");
+    let unclear = || Refusal::new(RefusalCode::StartFailed, "setting up the sandbox failed");
     Err(serde_json::from_slice(&failure).unwrap_or_else(|_| unclear()))
 }
 

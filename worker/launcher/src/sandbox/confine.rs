@@ -50,7 +50,7 @@ pub(crate) fn run_task(
         }
         if spec.network.is_some() {
             // Its programs would run out of ports by calling often: connections that ended keep theirs for a minute.
-            set(proc, "sys/net/ipv4/tcp_max_tw_buckets", "0").step("have it forget connections")?;
+            set(proc, "sys/net/ipv4/tcp_max_tw_buckets", "0").step("turn off TIME_WAIT in its network")?;
         }
         for (name, value) in &spec.options.sysctls {
             let file = format!("sys/{}", name.replace('.', "/"));

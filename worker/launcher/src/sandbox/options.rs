@@ -1,4 +1,4 @@
-//! What a task may be given besides the usual, by the names that people know. Whatever is not here no task gets.
+//! The capabilities, resource limits and sysctls that a task may ask for, by their usual names. No task gets one that is not listed here.
 
 use super::capabilities::BASELINE;
 use crate::message::{Options, Refusal};
@@ -68,7 +68,7 @@ pub(crate) fn validate(options: &Options) -> Result<(), Refusal> {
         return refuse(format!("there is no resource limit '{name}'; there are {known}"));
     }
     if options.ulimits.iter().any(|it| it.soft > it.hard) {
-        return refuse("a resource limit is above the one up to which it may be raised".into());
+        return refuse("the soft value of a resource limit is above its hard value".into());
     }
     if options.sysctls.len() > MAX_SYSCTLS {
         return refuse(format!("more than {MAX_SYSCTLS} settings of the kernel"));

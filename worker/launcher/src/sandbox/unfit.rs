@@ -1,4 +1,4 @@
-//! Why a program of the image was not executed. The kernel says it in one number; the file tells the rest.
+//! Explains why a program of the image could not be executed. The kernel gives only an error number; the file's first bytes tell more.
 
 use super::confine::beginning;
 use rustix::fs::{Access, access};

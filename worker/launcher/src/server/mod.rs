@@ -193,7 +193,7 @@ impl Server {
 
     fn handle(&mut self, asker: Asker, request: Request, descriptors: Vec<OwnedFd>) -> Later {
         if !may_ask(asker.program, &request) {
-            return Err(Refusal::invalid("this is for the worker to ask"));
+            return Err(Refusal::invalid("only the worker may make this request"));
         }
         match request {
             Request::Probe => Ok(Some(Reply::Node(self.facts.clone()))),

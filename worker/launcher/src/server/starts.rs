@@ -32,7 +32,7 @@ impl Server {
             return Err(Refusal::busy("this node has as many tasks as it can hold"));
         }
         if secrets.is_none() && spec.has_values() {
-            let message = "no stream came with the secrets' names, or with volumes that have a key";
+            let message = "the task has secrets or encrypted volumes, but no stream with their values came with the request";
             return Err(Refusal::invalid(message));
         }
         for diff_id in &spec.layers {

@@ -1,4 +1,4 @@
-//! Tasks under their supervisors: what these tell, what the worker asks of them, and how they go.
+//! Tasks that have a supervisor: the supervisors' messages, the requests that are passed on to them, and the removal of tasks that ended.
 
 use super::*;
 use crate::exec::Order;
@@ -173,7 +173,7 @@ impl Server {
     /// Starts the process that does what is ordered, at a place, and watches it.
     fn start_exec(&self, order: &Order, name: &str, worker: Vec<OwnedFd>, place: Vec<OwnedFd>) -> Later {
         let Ok([worker]) = <[OwnedFd; 1]>::try_from(worker) else {
-            return Err(Refusal::invalid("one socket comes with such a request"));
+            return Err(Refusal::invalid("this request needs exactly one socket"));
         };
         let beside = [&worker, &self.roles.task_filters, &self.roles.exec_filters];
         let beside = beside.into_iter().chain(&place);

@@ -1,4 +1,4 @@
-//! Layers and volumes: what is asked about them, and what comes of the jobs on them.
+//! Requests about layers and volumes, and the results of the jobs that work on them.
 
 use super::*;
 
@@ -68,7 +68,7 @@ impl Server {
     /// A volume for somebody who uses it; see [`crate::volumes::Volumes::make`].
     pub(super) fn make_volume(&self, name: &str, bytes: u64) -> io::Result<Option<OwnedFd>> {
         match self.jobs.are_on(&Subject::Volume(name.to_owned())) {
-            true => Err(io::Error::other("a volume of it is being removed")),
+            true => Err(io::Error::other("one of its volumes is being removed")),
             false => self.volumes.make(name, bytes),
         }
     }
@@ -99,7 +99,7 @@ impl Server {
                 let beside = [&folder, &self.roles.unpacker_filters].into_iter().chain(&blob);
                 self.roles.order("bulkhead-unpacker", None, &work.job, beside)
             });
-            match started.step_as(RefusalCode::Internal, "begin to work on it") {
+            match started.step_as(RefusalCode::Internal, "start the unpacker") {
                 Ok(process) => self.jobs.begun(work, process),
                 // Nobody would ask again for a task's own volume to go.
                 Err(error) if matches!(work.subject, Subject::Volume(_)) => {

@@ -140,7 +140,7 @@ fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor
     };
     // Making files as somebody else has closed this process and its copies to everyone without a capability over
     // the host; the copy's namespaces must be opened before it closes itself again.
-    set_dumpable_behavior(DumpableBehavior::Dumpable).step("open itself to its own kind")?;
+    set_dumpable_behavior(DumpableBehavior::Dumpable).step("make the supervisor dumpable")?;
     let (process, calls) = child::start(namespaces::of(spec), None, prepare, |report| {
         let output = [output_end.as_fd(), error_end.as_fd()];
         run_task(spec, &stage, &task_filters, output, report)
@@ -189,7 +189,7 @@ fn disks(
 
 /// Has the kernel choose this process, and what it starts, before anything of the host when memory is short.
 pub(crate) fn soften() -> Result<(), Refusal> {
-    fs::write("/proc/self/oom_score_adj", OOM_SCORE).step("offer itself when memory is short")
+    fs::write("/proc/self/oom_score_adj", OOM_SCORE).step("set its OOM score")
 }
 
 impl Memory {

@@ -1,5 +1,5 @@
-//! What passes between the launcher and a task's supervisor. After the assignment the launcher hands on what worker and proxy ask about
-//! the task, as it is.
+//! The messages between the launcher and a task's supervisor. After the assignment, the launcher forwards the requests of worker and proxy about
+//! the task unchanged.
 
 use crate::message::{ExitRecord, Offer, Refusal, Reply, TaskSpec};
 use crate::tasks::TaskRecord;

@@ -152,7 +152,9 @@ impl Supervisor {
                 self.end(signal);
                 return Ok((Reply::Done, Vec::new()));
             }
-            _ => return Err(Refusal::invalid("this is for the launcher to answer")),
+            _ => {
+                return Err(Refusal::invalid("this request is not for a supervisor"));
+            }
         };
         let sockets = sockets.step_as(RefusalCode::Busy, "make sockets")?;
         Ok((Reply::Sockets, sockets))
@@ -228,7 +230,7 @@ fn record(cause: ExitCause, out_of_memory: bool, refused_processes: u64, limits:
     let mut message = match cause {
         ExitCause::Code(code) => format!("exited with code {code}"),
         ExitCause::Signal(signal) => format!("killed by signal {signal}"),
-        ExitCause::Lost => "its end was not seen".to_owned(),
+        ExitCause::Lost => "how it ended is not known".to_owned(),
     };
     if out_of_memory {
         let mib = limits.memory_bytes >> 20;

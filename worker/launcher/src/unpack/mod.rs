@@ -125,7 +125,7 @@ fn work(job: &Job, blob: Option<File>, limits: &Limits) -> Outcome {
         for name in ["root", "mask"] {
             match open(name) {
                 Err(Errno::NOENT) => {} // a volume has no mask
-                folder => tree::empty(folder.step("open what is to go")?.as_fd()).step("remove it")?,
+                folder => tree::empty(folder.step("open the folder")?.as_fd()).step("remove it")?,
             }
         }
         return Ok(Totals::default());

@@ -1,4 +1,4 @@
-//! One check of a task: a program beside it, or a connection into its network from outside, for which its image needs nothing.
+//! Runs one health check: a command in the task's sandbox, or an HTTP or TCP probe, which needs no tool in the image.
 
 use super::{Check, Probe};
 use crate::agent::{Assignment, Image};

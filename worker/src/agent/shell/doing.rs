@@ -1,4 +1,4 @@
-//! What the agent has others do: each piece by itself, and how it ended.
+//! The actions that run beside the agent's loop (requests to the launcher, downloads), and the ways in which they end.
 
 use super::Fetch;
 use crate::agent::assignment::{Layer, diff_id};

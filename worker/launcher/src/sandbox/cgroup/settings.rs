@@ -1,4 +1,4 @@
-//! Limits in the words of both interfaces. Pure.
+//! Translates a task's limits into the files and values of control groups, version 1 and 2. It does no I/O.
 
 use super::Version;
 use crate::message::Limits;

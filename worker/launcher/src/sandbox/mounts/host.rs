@@ -1,7 +1,7 @@
-//! What a task has of its host: folders and files, and devices.
+//! The folders, files and devices of the host that a task is given.
 //!
-//! Who owns the offered folder is in the task whom he is on the host, and may write there. Nobody else of the host has an id in the task: what
-//! belongs to others, root above all, is to the task what it is to any stranger.
+//! The owner of an offered folder has the same id inside the task as on the host, and may write there. No other id of the host is mapped, so
+//! the task has a stranger's rights to files of other users, root above all.
 
 use super::*;
 use crate::sandbox::namespaces::{NOBODY, host_mapping};
@@ -111,7 +111,7 @@ fn open(offers: &[Offer], wanted: &HostFolder, base: u32) -> Result<Placed, Refu
     } else if !owner.iter().all(|id| (1..NOBODY).contains(id)) {
         let [user, group] = owner;
         let why = format!(
-            "it is offered by user {user} and group {group}, and tasks write as nobody whose number is 0 or above 65533: give it to others with chown USER:GROUP, or mount it read-only"
+            "it belongs to user {user} and group {group}, and tasks cannot write as id 0 or an id above 65533: change its owner with chown USER:GROUP, or mount it read-only"
         );
         return Err(refusal(wanted, &why));
     }

@@ -290,7 +290,7 @@ impl Placed {
         let Placed { path, mount, kind } = self;
         match kind {
             Kind::Ours | Kind::Secrets => {
-                attach_below(root, mount, path).step("attach what is not the image's")
+                attach_below(root, mount, path).step("attach a mount of the sandbox")
             }
             Kind::File(_) | Kind::Host(_) => {
                 let place = open_in(root, path, OFlags::empty()).map_err(io::Error::from);

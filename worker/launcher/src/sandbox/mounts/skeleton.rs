@@ -1,4 +1,4 @@
-//! What is ours in a task's tree: the stage, the topmost layer, `/dev`.
+//! The parts of a task's file tree that do not come from its image: the stage, the topmost layer, and `/dev`.
 
 use super::*;
 use crate::connection::listen;
