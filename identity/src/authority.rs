@@ -1,25 +1,24 @@
 //! The certificate authority: makes roots and signs leaves of the profile. Only the manager has this code.
 
-use std::fmt;
 use std::time::Duration;
 
 use bulkhead_proto::limits::ROOT_VALIDITY;
-use bulkhead_proto::{ClusterId, KeyId, Role};
+use bulkhead_proto::{ClusterId, Role};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyUsagePurpose, SanType, SerialNumber, SubjectPublicKeyInfo, date_time_ymd,
 };
 use rustls_pki_types::CertificateDer;
-use x509_parser::oid_registry::{OID_X509_COMMON_NAME, OID_X509_ORGANIZATION_NAME};
 
-use crate::bundle::{CROSS_LEVELS, Root, RootError};
+use crate::bundle::{CROSS_LEVELS, Root, RootError, root_name};
 use crate::certificate::{SERIAL_BYTES, manager_name};
 use crate::csr::PublicKey;
 use crate::order::{Difference, Order, What};
-use crate::seam::{Entropy as _, SystemEntropy};
+use crate::seam::{SystemEntropy, millis, random};
 use crate::{Key, Subject};
 
 /// A root with its key.
+#[derive(Debug)] // rcgen prints no key
 pub struct Authority {
     root: Root,
     issuer: Issuer<'static, Key>,
@@ -58,22 +57,11 @@ impl Authority {
     /// Where the system gives no random bytes or `now_ms` is out of range.
     pub fn generate(cluster: ClusterId, now_ms: i64) -> Result<Self, IssueError> {
         let key = Key::generate().map_err(|_| IssueError::Entropy)?;
-        let validity = i64::try_from(ROOT_VALIDITY.as_millis()).map_err(|_| IssueError::Validity)?;
-        let mut params = params(
-            serial()?,
-            now_ms,
-            now_ms.checked_add(validity).ok_or(IssueError::Validity)?,
-        )?;
-        params
-            .distinguished_name
-            .push(DnType::OrganizationName, cluster.to_string());
+        let validity = params(serial()?, now_ms, now_ms.saturating_add(millis(ROOT_VALIDITY)))?;
         // Roots that follow each other have names of their own, so that a chain has one issuer.
-        params
-            .distinguished_name
-            .push(DnType::CommonName, root_name(key.key_id()));
+        let name = format!("root {}", &key.key_id().to_string()[..16]);
         // Below it stand the cross-certificates of the rotations that a node missed.
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(CROSS_LEVELS + 1));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        let params = authority_params(validity, &cluster.to_string(), &name, CROSS_LEVELS + 1);
         let root_der = params.self_signed(&key)?.der().to_vec();
         Self::from_parts(&root_der, key.pkcs8())
     }
@@ -137,82 +125,74 @@ impl Authority {
     pub fn sign(&self, order: &Order) -> Result<Vec<u8>, IssueError> {
         let params = params(order.serial(), order.not_before_ms(), order.not_after_ms())?;
         let der = match order.what() {
-            What::Leaf { subject, key } => self.leaf(params, subject, key)?,
-            What::Cross(next) => self.crossing(params, next)?,
+            What::Leaf { subject, key } if subject.cluster == self.cluster() => {
+                sign_leaf(node_params(params, subject)?, key, &self.issuer)?
+            }
+            What::Cross(next) if next.cluster() == self.cluster() => self.crossing(params, next)?,
+            What::Leaf { .. } | What::Cross(_) => return Err(IssueError::Cluster(self.cluster())),
         };
         order.check(&self.root, &der)?;
         Ok(der)
     }
 
-    fn crossing(&self, mut params: CertificateParams, next: &Root) -> Result<Vec<u8>, IssueError> {
-        if next.cluster() != self.cluster() {
-            return Err(IssueError::Cluster(self.cluster()));
-        }
+    fn crossing(&self, params: CertificateParams, next: &Root) -> Result<Vec<u8>, IssueError> {
         let x509 = crate::certificate::parse(next.der()).map_err(RootError::from)?;
         // A given root's name is another's to choose.
-        let oids = [OID_X509_ORGANIZATION_NAME, OID_X509_COMMON_NAME];
-        let [cluster, name] = crate::certificate::attributes(x509.subject(), oids).ok_or(RootError::Name)?;
-        params.distinguished_name.push(DnType::OrganizationName, cluster);
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(CROSS_LEVELS));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        let [cluster, name] = root_name(&x509)?;
+        let mut params = authority_params(params, cluster, name, CROSS_LEVELS);
         params.use_authority_key_identifier_extension = true;
         let public = SubjectPublicKeyInfo::from_der(x509.public_key().raw)?;
         Ok(params.signed_by(&public, &self.issuer)?.der().to_vec())
     }
-
-    fn leaf(
-        &self,
-        mut params: CertificateParams,
-        subject: &Subject,
-        key: &PublicKey,
-    ) -> Result<Vec<u8>, IssueError> {
-        if subject.cluster != self.cluster() {
-            return Err(IssueError::Cluster(self.cluster()));
-        }
-        let name = &mut params.distinguished_name;
-        name.push(DnType::OrganizationName, subject.cluster.to_string());
-        name.push(DnType::OrganizationalUnitName, subject.role.as_str());
-        name.push(DnType::CommonName, subject.node.to_string());
-        params
-            .subject_alt_names
-            .push(SanType::URI(subject.uri().try_into()?));
-        params
-            .extended_key_usages
-            .push(ExtendedKeyUsagePurpose::ClientAuth);
-        if subject.role == Role::Manager {
-            params
-                .subject_alt_names
-                .push(SanType::DnsName(manager_name(subject.cluster).try_into()?));
-            params
-                .extended_key_usages
-                .push(ExtendedKeyUsagePurpose::ServerAuth);
-        }
-        params.is_ca = IsCa::ExplicitNoCa;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.use_authority_key_identifier_extension = true;
-        let public = SubjectPublicKeyInfo::from_der(key.spki_der())?;
-        Ok(params.signed_by(&public, &self.issuer)?.der().to_vec())
-    }
 }
 
-impl fmt::Debug for Authority {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Authority")
-            .field("root", &self.root)
-            .finish_non_exhaustive()
+/// Adds the names of a node, and for a manager the right to serve.
+fn node_params(mut params: CertificateParams, subject: &Subject) -> Result<CertificateParams, IssueError> {
+    let name = &mut params.distinguished_name;
+    name.push(DnType::OrganizationName, subject.cluster.to_string());
+    name.push(DnType::OrganizationalUnitName, subject.role.as_str());
+    name.push(DnType::CommonName, subject.node.to_string());
+    params.subject_alt_names = vec![SanType::URI(subject.uri().try_into()?)];
+    if subject.role == Role::Manager {
+        let name = SanType::DnsName(manager_name(subject.cluster).try_into()?);
+        params.subject_alt_names.push(name);
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     }
+    Ok(params)
 }
 
-/// The name of the root with this key.
-fn root_name(key: KeyId) -> String {
-    format!("root {}", &key.to_string()[..16])
+/// Adds what makes a certificate that of an authority, which may have `levels` further ones below it.
+pub(crate) fn authority_params(
+    mut params: CertificateParams,
+    cluster: &str,
+    name: &str,
+    levels: u8,
+) -> CertificateParams {
+    params.distinguished_name.push(DnType::OrganizationName, cluster);
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(levels));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params
+}
+
+/// Signs the certificate of a node or a task: it is no authority, and every one may call.
+pub(crate) fn sign_leaf(
+    mut params: CertificateParams,
+    key: &PublicKey,
+    issuer: &Issuer<'_, impl rcgen::SigningKey>,
+) -> Result<Vec<u8>, IssueError> {
+    let usages = &mut params.extended_key_usages;
+    usages.insert(0, ExtendedKeyUsagePurpose::ClientAuth);
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.use_authority_key_identifier_extension = true;
+    let public = SubjectPublicKeyInfo::from_der(key.spki_der())?;
+    Ok(params.signed_by(&public, issuer)?.der().to_vec())
 }
 
 /// A serial number of our own: positive, and never shorter.
 pub(crate) fn serial() -> Result<[u8; SERIAL_BYTES], IssueError> {
-    let mut serial = [0; SERIAL_BYTES];
-    SystemEntropy.fill(&mut serial).map_err(|_| IssueError::Entropy)?;
+    let mut serial = random(&SystemEntropy).map_err(|_| IssueError::Entropy)?;
     serial[0] = serial[0] & 0x7f | 0x40;
     Ok(serial)
 }
@@ -237,10 +217,8 @@ pub(crate) fn params(
 /// Whole seconds, as certificates count; up to the year 9999, the last one that they can write.
 fn since_1970(millis: i64) -> Result<Duration, IssueError> {
     const YEAR_10000: u64 = 253_402_300_800;
-    let seconds = u64::try_from(millis).map_err(|_| IssueError::Validity)? / 1000;
-    if seconds < YEAR_10000 {
-        Ok(Duration::from_secs(seconds))
-    } else {
-        Err(IssueError::Validity)
+    match u64::try_from(millis).map(|millis| millis / 1000) {
+        Ok(seconds @ ..YEAR_10000) => Ok(Duration::from_secs(seconds)),
+        _ => Err(IssueError::Validity),
     }
 }

@@ -1,6 +1,5 @@
 //! The trust bundle: the roots of one cluster, and the two questions that are asked of them.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use rustls::client::danger::ServerCertVerifier;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::oid_registry::{OID_X509_COMMON_NAME, OID_X509_ORGANIZATION_NAME};
 
@@ -27,13 +27,13 @@ pub(crate) const CROSS_LEVELS: u8 = 3;
 const _: () = assert!(CROSS_LEVELS as usize + 1 == INTERMEDIATES);
 
 /// A root certificate that fits the profile: self-signed, of one cluster, for signing certificates.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Root {
     der: CertificateDer<'static>,
     cluster: ClusterId,
     key_id: KeyId,
     /// DER of its name.
-    name: Vec<u8>,
+    pub(crate) name: Vec<u8>,
     not_before_ms: i64,
     not_after_ms: i64,
 }
@@ -71,14 +71,13 @@ impl Root {
     /// [`RootError`], with the first difference.
     pub fn from_der(der: &[u8]) -> Result<Self, RootError> {
         let x509 = certificate::parse(der)?;
-        let oids = [OID_X509_ORGANIZATION_NAME, OID_X509_COMMON_NAME];
-        let [cluster, _] = certificate::attributes(x509.subject(), oids).ok_or(RootError::Name)?;
+        let [cluster, _] = root_name(&x509)?;
         let cluster = cluster.parse().map_err(|_| RootError::Name)?;
         if x509.subject().as_raw() != x509.issuer().as_raw() {
             return Err(RootError::Name);
         }
         let (not_before_ms, not_after_ms) = certificate::validity(&x509)?;
-        if check_authority(x509.extensions())? == Some(0) {
+        if check_authority(&x509)? == Some(0) {
             return Err(RootError::PathLength);
         }
         x509.verify_signature(None).map_err(|_| RootError::Signature)?;
@@ -100,12 +99,6 @@ impl Root {
     /// The certificate itself.
     pub fn der(&self) -> &[u8] {
         &self.der
-    }
-
-    /// DER of its name.
-    #[cfg(any(test, feature = "authority"))]
-    pub(crate) fn name(&self) -> &[u8] {
-        &self.name
     }
 
     /// Whose root it is.
@@ -134,34 +127,20 @@ impl Root {
     }
 }
 
-impl fmt::Debug for Root {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Root")
-            .field("cluster", &self.cluster)
-            .field("key", &self.key_id)
-            .finish_non_exhaustive()
-    }
-}
-
 /// Bit 5 of a key usage (RFC 5280 §4.2.1.3), as x509-parser counts.
 const KEY_CERT_SIGN: u16 = 1 << 5;
 
-/// Whether a certificate is that of a rotation: between a root and the one that followed it.
-#[cfg(any(test, feature = "authority"))]
-pub(crate) fn check_cross(x509: &x509_parser::certificate::X509Certificate<'_>) -> Result<(), RootError> {
-    match check_authority(x509.extensions())? {
-        Some(levels) if levels == u32::from(CROSS_LEVELS) => Ok(()),
-        _ => Err(RootError::Levels),
-    }
+/// The `O=` and `CN=` of a root's subject, which has nothing else.
+pub(crate) fn root_name<'a>(x509: &'a X509Certificate<'_>) -> Result<[&'a str; 2], RootError> {
+    let oids = [OID_X509_ORGANIZATION_NAME, OID_X509_COMMON_NAME];
+    certificate::attributes(x509.subject(), oids).ok_or(RootError::Name)
 }
 
 /// Whether it is an authority that signs certificates and nothing else; gives its path length.
-fn check_authority(
-    extensions: &[x509_parser::extensions::X509Extension<'_>],
-) -> Result<Option<u32>, RootError> {
+pub(crate) fn check_authority(x509: &X509Certificate<'_>) -> Result<Option<u32>, RootError> {
     let (mut basic, mut usage) = (0, 0);
     let mut levels = None;
-    for extension in extensions {
+    for extension in x509.extensions() {
         let (count, fits, otherwise) = match extension.parsed_extension() {
             ParsedExtension::BasicConstraints(constraints) => {
                 levels = constraints.path_len_constraint;
@@ -188,31 +167,59 @@ fn check_authority(
 }
 
 /// The roots of one cluster, oldest first. Cheap to clone.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Bundle {
     roots: Arc<[Root]>,
-    servers: Arc<WebPkiServerVerifier>,
-    clients: Arc<dyn ClientCertVerifier>,
-    /// A root that was rotated away lately, with verifiers of all roots: by it managers meet each other, and nobody else.
-    former: Option<Arc<(Root, Verifiers)>>,
+    verifiers: Verifiers,
+    former: Option<Arc<Former>>,
 }
 
-type Verifiers = (Arc<WebPkiServerVerifier>, Arc<dyn ClientCertVerifier>);
+/// A root that was rotated away lately: by it managers meet each other, and nobody else.
+#[derive(Debug)]
+struct Former {
+    root: Root,
+    /// Of all roots, this one included.
+    verifiers: Verifiers,
+}
 
-fn verifiers<'a>(roots: impl Iterator<Item = &'a Root>) -> Result<Verifiers, BundleError> {
-    let mut store = RootCertStore::empty();
-    for root in roots {
-        store
-            .add(root.der.clone())
-            .map_err(|_| RootError::Profile(ProfileError::Encoding))?;
+/// What checks chains against some roots.
+#[derive(Debug, Clone)]
+struct Verifiers {
+    servers: Arc<WebPkiServerVerifier>,
+    clients: Arc<dyn ClientCertVerifier>,
+}
+
+impl Verifiers {
+    fn of<'a>(roots: impl Iterator<Item = &'a Root>) -> Result<Self, RootError> {
+        let mut store = RootCertStore::empty();
+        for root in roots {
+            store.add(root.der.clone()).map_err(|_| ProfileError::Encoding)?;
+        }
+        let store = Arc::new(store);
+        let servers = WebPkiServerVerifier::builder_with_provider(store.clone(), provider()).build();
+        let clients = WebPkiClientVerifier::builder_with_provider(store, provider()).build();
+        Ok(Self {
+            servers: servers.expect("a verifier with roots and no revocation list"),
+            clients: clients.expect("a verifier with roots and no revocation list"),
+        })
     }
-    let store = Arc::new(store);
-    let servers = WebPkiServerVerifier::builder_with_provider(store.clone(), provider()).build();
-    let clients = WebPkiClientVerifier::builder_with_provider(store, provider()).build();
-    Ok((
-        servers.expect("a verifier with roots and no revocation list"),
-        clients.expect("a verifier with roots and no revocation list"),
-    ))
+
+    /// Checks role, name, chain and validity of a server's certificate.
+    fn manager(
+        &self,
+        leaf: Certificate,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<Certificate, VerifyError> {
+        if leaf.subject.role != Role::Manager {
+            return Err(VerifyError::NotManager(leaf.subject.role));
+        }
+        let name = manager_name(leaf.subject.cluster);
+        let name = ServerName::try_from(name).expect("a cluster id is a DNS label");
+        self.servers
+            .verify_server_cert(&leaf.der().into(), intermediates, &name, &[], now)?;
+        Ok(leaf)
+    }
 }
 
 /// A list of roots that is no bundle.
@@ -238,18 +245,14 @@ impl Bundle {
         if ders.is_empty() || ders.len() > ROOTS {
             return Err(BundleError::Count);
         }
-        let roots = ders
-            .iter()
-            .map(|der| Root::from_der(der))
-            .collect::<Result<Arc<[Root]>, _>>()?;
+        let roots = ders.iter().map(|der| Root::from_der(der));
+        let roots: Arc<[Root]> = roots.collect::<Result<_, _>>()?;
         if roots.iter().any(|root| root.cluster != roots[0].cluster) {
             return Err(BundleError::Clusters);
         }
-        let (servers, clients) = verifiers(roots.iter())?;
         Ok(Self {
+            verifiers: Verifiers::of(roots.iter())?,
             roots,
-            servers,
-            clients,
             former: None,
         })
     }
@@ -267,16 +270,14 @@ impl Bundle {
         if root.cluster != self.cluster() {
             return Err(BundleError::Clusters);
         }
-        let all = verifiers(self.roots.iter().chain([&root]))?;
-        Ok(Self {
-            former: Some(Arc::new((root, all))),
-            ..self
-        })
+        let verifiers = Verifiers::of(self.roots.iter().chain([&root]))?;
+        let former = Some(Arc::new(Former { root, verifiers }));
+        Ok(Self { former, ..self })
     }
 
     /// The root that was rotated away lately.
     pub fn former(&self) -> Option<&[u8]> {
-        self.former.as_ref().map(|former| former.0.der())
+        self.former.as_ref().map(|former| former.root.der())
     }
 
     /// The roots as they go over the wire and into the key file.
@@ -320,23 +321,8 @@ impl Bundle {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<Certificate, VerifyError> {
-        self.verify_server(&self.servers, leaf, intermediates, now)
-    }
-
-    fn verify_server(
-        &self,
-        servers: &WebPkiServerVerifier,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<Certificate, VerifyError> {
         let (certificate, intermediates) = self.profile(leaf, intermediates)?;
-        if certificate.subject.role != Role::Manager {
-            return Err(VerifyError::NotManager(certificate.subject.role));
-        }
-        let name = ServerName::try_from(manager_name(self.cluster())).expect("a cluster id is a DNS label");
-        servers.verify_server_cert(leaf, &intermediates, &name, &[], now)?;
-        Ok(certificate)
+        self.verifiers.manager(certificate, &intermediates, now)
     }
 
     /// [`Bundle::verify_manager`] for one whose certificate may have ended, or whose root may have been rotated away, a
@@ -350,9 +336,9 @@ impl Bundle {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<Certificate, VerifyError> {
-        let judged = judged_at(&self.profile(leaf, intermediates)?.0, now);
-        let servers = self.former.as_ref().map_or(&self.servers, |former| &former.1.0);
-        self.verify_server(servers, leaf, intermediates, judged)
+        let (certificate, intermediates) = self.profile(leaf, intermediates)?;
+        let (verifiers, at) = self.lenient(&certificate, now);
+        verifiers.manager(certificate, &intermediates, at)
     }
 
     /// Checks the certificate of a client: chain, validity, profile, this cluster.
@@ -370,12 +356,8 @@ impl Bundle {
         now: UnixTime,
     ) -> Result<Certificate, VerifyError> {
         let (certificate, intermediates) = self.profile(leaf, intermediates)?;
-        let judged = judged_at(&certificate, now);
-        let clients = match &self.former {
-            Some(former) if certificate.subject.role == Role::Manager => &former.1.1,
-            _ => &self.clients,
-        };
-        clients.verify_client_cert(leaf, &intermediates, judged)?;
+        let (verifiers, at) = self.lenient(&certificate, now);
+        verifiers.clients.verify_client_cert(leaf, &intermediates, at)?;
         Ok(certificate)
     }
 
@@ -392,6 +374,21 @@ impl Bundle {
         let chain: Vec<CertificateDer<'_>> = chain.iter().map(|der| der.as_slice().into()).collect();
         let at = Duration::from_millis(u64::try_from(at_ms).unwrap_or(0));
         self.verify_client(&certificate.into(), &chain, UnixTime::since_unix_epoch(at))
+    }
+
+    /// By which roots, and at which moment, a certificate is judged where managers meet: a manager's may be of the former root,
+    /// and one that ended lately is judged at its end.
+    fn lenient(&self, certificate: &Certificate, now: UnixTime) -> (&Verifiers, UnixTime) {
+        if certificate.subject.role != Role::Manager {
+            return (&self.verifiers, now);
+        }
+        let verifiers = self.former.as_ref().map_or(&self.verifiers, |it| &it.verifiers);
+        let end = Duration::from_millis(u64::try_from(certificate.not_after_ms()).unwrap_or(0));
+        let late = Duration::from_secs(now.as_secs()).saturating_sub(end);
+        match !late.is_zero() && late <= limits::RETURN_GRACE {
+            true => (verifiers, UnixTime::since_unix_epoch(end)),
+            false => (verifiers, now),
+        }
     }
 
     /// The leaf, if it fits the profile and this cluster, and what may stand between it and a root.
@@ -413,23 +410,6 @@ impl Bundle {
             return Err(VerifyError::ForeignCluster(certificate.subject.cluster));
         }
         Ok((certificate, intermediates))
-    }
-}
-
-/// The moment at which a certificate's validity is judged: a manager's that ended lately, at its end.
-fn judged_at(certificate: &Certificate, now: UnixTime) -> UnixTime {
-    let end = Duration::from_millis(u64::try_from(certificate.not_after_ms()).unwrap_or(0));
-    let late = Duration::from_secs(now.as_secs()).saturating_sub(end);
-    let lately = !late.is_zero() && late <= limits::RETURN_GRACE;
-    match certificate.subject.role == Role::Manager && lately {
-        true => UnixTime::since_unix_epoch(end),
-        false => now,
-    }
-}
-
-impl fmt::Debug for Bundle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Bundle").field(&self.roots).finish()
     }
 }
 

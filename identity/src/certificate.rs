@@ -3,8 +3,6 @@
 //! A leaf that differs from the profile in anything is refused, also where X.509 would allow it: the profile has one
 //! issuer and two readers, so whatever else turns up is an attack or a mistake.
 
-use std::fmt;
-
 use bulkhead_proto::{ClusterId, KeyId, NodeId, Role};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::{ExtendedKeyUsage, GeneralName, ParsedExtension, SubjectAlternativeName};
@@ -48,7 +46,7 @@ pub fn manager_name(cluster: ClusterId) -> String {
 }
 
 /// A leaf certificate that fits the profile. Who signed it is for [`crate::Bundle`] to say.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
     der: Vec<u8>,
     pub(crate) subject: Subject,
@@ -148,21 +146,6 @@ impl Certificate {
     pub fn not_after_ms(&self) -> i64 {
         self.not_after_ms
     }
-
-    /// Whether it is valid at this time, both ends included (RFC 5280 §4.1.2.5).
-    pub fn valid_at(&self, now_ms: i64) -> bool {
-        (self.not_before_ms..=self.not_after_ms).contains(&now_ms)
-    }
-}
-
-impl fmt::Debug for Certificate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Certificate")
-            .field("subject", &self.subject)
-            .field("key", &self.key_id)
-            .field("not_after_ms", &self.not_after_ms)
-            .finish_non_exhaustive()
-    }
 }
 
 /// What leaf and root share: size, encoding, algorithm, key, serial number.
@@ -191,16 +174,10 @@ pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, ProfileError> {
 
 /// Start and end in milliseconds since 1970.
 pub(crate) fn validity(x509: &X509Certificate<'_>) -> Result<(i64, i64), ProfileError> {
-    let millis =
-        |time: x509_parser::time::ASN1Time| time.timestamp().checked_mul(1000).ok_or(ProfileError::Validity);
-    let (start, end) = (
-        millis(x509.validity().not_before)?,
-        millis(x509.validity().not_after)?,
-    );
-    if start < end {
-        Ok((start, end))
-    } else {
-        Err(ProfileError::Validity)
+    let validity = x509.validity();
+    match [validity.not_before, validity.not_after].map(|time| time.timestamp().checked_mul(1000)) {
+        [Some(start), Some(end)] if start < end => Ok((start, end)),
+        _ => Err(ProfileError::Validity),
     }
 }
 

@@ -96,8 +96,9 @@ impl Order {
         not_before_ms: i64,
         not_after_ms: i64,
     ) -> Result<Self, IssueError> {
-        let key = key.clone();
-        Self::of(What::Leaf { subject, key }, not_before_ms, not_after_ms)
+        let (serial, key) = (authority::serial()?, key.clone());
+        let what = What::Leaf { subject, key };
+        Ok(Self::with_serial(serial, what, not_before_ms, not_after_ms))
     }
 
     /// The certificate that leads from `root` to the root that follows it, for those who know only `root` yet: valid from
@@ -110,12 +111,8 @@ impl Order {
             return Err(IssueError::Cluster(root.cluster()));
         }
         let end = next.not_after_ms().min(root.not_after_ms());
-        Self::of(What::Cross(next.clone()), now_ms, end)
-    }
-
-    fn of(what: What, not_before_ms: i64, not_after_ms: i64) -> Result<Self, IssueError> {
-        let serial = authority::serial()?;
-        Ok(Self::with_serial(serial, what, not_before_ms, not_after_ms))
+        let what = What::Cross(next.clone());
+        Ok(Self::with_serial(authority::serial()?, what, now_ms, end))
     }
 
     /// An order that somebody else made: what a signer reads.
@@ -168,10 +165,12 @@ impl Order {
                 certificate::parse(der)?
             }
             What::Cross(next) => {
-                let cross = |error: ProfileError| Difference::Cross(error.into());
-                let x509 = certificate::parse(der).map_err(cross)?;
-                bundle::check_cross(&x509).map_err(Difference::Cross)?;
-                if x509.subject().as_raw() != next.name() {
+                let x509 = certificate::parse(der).map_err(|error| Difference::Cross(error.into()))?;
+                let levels = bundle::check_authority(&x509).map_err(Difference::Cross)?;
+                if levels != Some(bundle::CROSS_LEVELS.into()) {
+                    return Err(Difference::Cross(RootError::Levels));
+                }
+                if x509.subject().as_raw() != next.name {
                     return Err(Difference::Subject);
                 }
                 if KeyId::of_spki(x509.public_key().raw) != next.key_id() {
@@ -196,7 +195,7 @@ impl Order {
             return Err(Difference::Serial);
         }
         // Whoever follows the chain compares names byte by byte.
-        if x509.issuer().as_raw() != root.name() {
+        if x509.issuer().as_raw() != root.name {
             return Err(Difference::Issuer);
         }
         let issuer = certificate::parse(root.der())?;

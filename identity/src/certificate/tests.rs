@@ -88,8 +88,6 @@ fn the_profile_is_what_it_is() {
         assert_eq!(read.subject(), subject(role, 1), "{text}");
         assert_eq!(read.key_id(), key.key_id());
         assert_eq!(read.not_after_ms() - read.not_before_ms(), HOUR_MS + 60_000);
-        assert!(read.valid_at(read.not_before_ms()) && read.valid_at(read.not_after_ms()));
-        assert!(!read.valid_at(read.not_before_ms() - 1) && !read.valid_at(read.not_after_ms() + 1));
         Certificate::from_der(&sign(&leaf(role), &p256(), &p256())).expect("what the table below changes");
     }
 }
