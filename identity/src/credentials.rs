@@ -1,7 +1,6 @@
 //! What a program proves itself with, and the live swap of it.
 
-use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use bulkhead_proto::Role;
 use rustls::{ClientConfig, ServerConfig};
@@ -13,7 +12,7 @@ use crate::succession::{NOTES, is_note, note};
 use crate::{Bundle, Certificate, Key, KeyError, Subject, tls};
 
 /// Key, certificate and trust bundle: they change together.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Credentials {
     /// The private key.
     pub key: Key,
@@ -60,10 +59,8 @@ impl Credentials {
     /// The same key and certificate with other roots.
     pub fn with_bundle(&self, bundle: Bundle) -> Self {
         Self {
-            key: self.key.clone(),
-            certificate: self.certificate.clone(),
-            chain: self.chain.clone(),
             bundle,
+            ..self.clone()
         }
     }
 }
@@ -87,19 +84,14 @@ pub enum CredentialsError {
 
 /// Who this program is, now. Clones share one identity: a replaced credential holds for each new handshake, in both
 /// directions, and connections that stand go on.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Identity {
-    shared: Arc<Shared>,
-}
-
-struct Shared {
-    subject: Subject,
-    live: RwLock<Live>,
-    changed: watch::Sender<u64>,
+    live: watch::Sender<Live>,
+    replacements: watch::Sender<u64>,
 }
 
 /// Credentials with the configurations made of them.
-#[derive(Clone)]
+#[derive(Debug)]
 struct Live {
     credentials: Arc<Credentials>,
     server: Arc<ServerConfig>,
@@ -128,16 +120,9 @@ impl Identity {
     /// # Errors
     /// Where they do not belong together.
     pub fn new(credentials: impl Into<Arc<Credentials>>) -> Result<Self, CredentialsError> {
-        let credentials = credentials.into();
-        let subject = credentials.certificate.subject();
-        let live = RwLock::new(Live::new(credentials)?);
-        let (changed, _) = watch::channel(0);
         Ok(Self {
-            shared: Arc::new(Shared {
-                subject,
-                live,
-                changed,
-            }),
+            live: watch::Sender::new(Live::new(credentials.into())?),
+            replacements: watch::Sender::new(0),
         })
     }
 
@@ -147,51 +132,35 @@ impl Identity {
     /// Where they do not belong together or are another subject's; the old ones then stay.
     pub fn replace(&self, credentials: impl Into<Arc<Credentials>>) -> Result<(), CredentialsError> {
         let credentials = credentials.into();
-        if credentials.certificate.subject() != self.shared.subject {
+        if credentials.certificate.subject() != self.subject() {
             return Err(CredentialsError::Subject);
         }
-        let live = Live::new(credentials)?;
-        *self.shared.live.write().unwrap_or_else(PoisonError::into_inner) = live;
-        self.shared.changed.send_modify(|count| *count += 1);
+        self.live.send_replace(Live::new(credentials)?);
+        self.replacements.send_modify(|count| *count += 1);
         Ok(())
     }
 
     /// The credentials that hold now.
     pub fn current(&self) -> Arc<Credentials> {
-        self.live().credentials
+        self.live.borrow().credentials.clone()
     }
 
     /// Who this is; the same for ever.
     pub fn subject(&self) -> Subject {
-        self.shared.subject
+        self.live.borrow().credentials.certificate.subject()
     }
 
     /// Counts the [replacements](Self::replace), and wakes after each; then ask for [`current`](Self::current).
     pub fn changed(&self) -> watch::Receiver<u64> {
-        self.shared.changed.subscribe()
+        self.replacements.subscribe()
     }
 
     pub(crate) fn server_config(&self) -> Arc<ServerConfig> {
-        self.live().server
+        self.live.borrow().server.clone()
     }
 
     pub(crate) fn client_config(&self, expect: tls::Expect) -> Arc<ClientConfig> {
         let own = self.current();
         Arc::new(tls::client_config(Some(&own), &own.bundle, expect))
-    }
-
-    fn live(&self) -> Live {
-        // Each write replaces the whole value, so a poisoned lock still guards a good one.
-        self.shared
-            .live
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
-    }
-}
-
-impl fmt::Debug for Identity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Identity").field(&self.shared.subject).finish()
     }
 }

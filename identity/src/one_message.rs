@@ -11,49 +11,31 @@ use bulkhead_proto::{Code, Method};
 use http_body::Frame;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::{Bytes, Service, http::Request};
+use tonic::codegen::{Bytes, http::Request};
 use tower::Layer;
+use tower::util::MapRequest;
 
 /// Bytes before a message: whether it is compressed, and its length.
 const PREFIX_BYTES: u64 = 5;
 
-/// Puts [`Counted`] before every service of a server. What is no method of ours takes one message, too.
+/// The layer that enforces this for every service of a server. What is no method of ours takes one message, too.
 #[derive(Debug, Clone, Copy)]
 pub struct OneMessage;
 
 impl<S> Layer<S> for OneMessage {
-    type Service = Counted<S>;
+    type Service = MapRequest<S, fn(Request<Body>) -> Request<Body>>;
 
-    fn layer(&self, inner: S) -> Counted<S> {
-        Counted(inner)
+    fn layer(&self, inner: S) -> Self::Service {
+        MapRequest::new(inner, limit)
     }
 }
 
-/// A service behind the layer.
-#[derive(Debug, Clone)]
-pub struct Counted<S>(S);
-
-impl<S: Service<Request<Body>>> Service<Request<Body>> for Counted<S> {
-    type Response = S::Response;
-    type Error = S::Error;
-    type Future = S::Future;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.0.poll_ready(cx)
+fn limit(request: Request<Body>) -> Request<Body> {
+    if Method::from_path(request.uri().path()).is_some_and(Method::takes_stream) {
+        return request;
     }
-
-    fn call(&mut self, request: Request<Body>) -> S::Future {
-        let method = Method::from_path(request.uri().path());
-        self.0.call(match method.is_some_and(Method::takes_stream) {
-            true => request,
-            false => request.map(|body| {
-                Body::new(Single {
-                    body,
-                    read: Read::default(),
-                })
-            }),
-        })
-    }
+    let read = Read::default();
+    request.map(|body| Body::new(Single { body, read }))
 }
 
 /// A body that ends with a refusal where a second message begins, or where none came.
@@ -72,10 +54,8 @@ struct Read {
 impl Read {
     /// Whether there is more than one message, with these bytes.
     fn goes_past(&mut self, bytes: &[u8]) -> bool {
-        let begun = usize::try_from(self.bytes)
-            .unwrap_or(usize::MAX)
-            .min(self.prefix.len());
-        for (place, byte) in self.prefix[begun..].iter_mut().zip(bytes) {
+        let begun = usize::try_from(self.bytes).unwrap_or(usize::MAX);
+        for (place, byte) in self.prefix.iter_mut().skip(begun).zip(bytes) {
             *place = *byte;
         }
         self.bytes = self.bytes.saturating_add(bytes.len() as u64);

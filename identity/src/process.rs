@@ -192,31 +192,22 @@ fn filter() -> Result<ScmpFilterContext, SeccompError> {
             filter.add_rule(ScmpAction::Allow, call)?;
         }
     }
-    let bounded: [(&str, Vec<ScmpArgCompare>); 6] = [
-        ("clone", vec![masked(0, NAMESPACES | CLONE_THREAD, CLONE_THREAD)]),
-        ("mmap", vec![masked(2, PROT_EXEC, 0)]),
-        ("mprotect", vec![masked(2, PROT_EXEC, 0)]),
-        ("prctl", vec![masked(0, LOW, PR_SET_NAME)]),
-        (
-            "socket",
-            FAMILIES.iter().map(|&family| masked(0, LOW, family)).collect(),
-        ),
-        (
-            "ioctl",
-            REQUESTS.iter().map(|&request| masked(1, LOW, request)).collect(),
-        ),
+    let threads = masked(0, NAMESPACES | CLONE_THREAD, CLONE_THREAD);
+    let bounded: [(&str, &[ScmpArgCompare]); 7] = [
+        ("clone", &[threads]),
+        ("mmap", &[masked(2, PROT_EXEC, 0)]),
+        ("mprotect", &[masked(2, PROT_EXEC, 0)]),
+        ("prctl", &[masked(0, LOW, PR_SET_NAME)]),
+        ("socket", &FAMILIES.map(|family| masked(0, LOW, family))),
+        ("ioctl", &REQUESTS.map(|request| masked(1, LOW, request))),
+        ("socketpair", &[masked(0, LOW, FAMILIES[0])]),
     ];
     for (name, alternatives) in bounded {
         let call = ScmpSyscall::from_name(name)?;
         for comparison in alternatives {
-            filter.add_rule_conditional(ScmpAction::Allow, call, &[comparison])?;
+            filter.add_rule_conditional(ScmpAction::Allow, call, &[*comparison])?;
         }
     }
-    filter.add_rule_conditional(
-        ScmpAction::Allow,
-        ScmpSyscall::from_name("socketpair")?,
-        &[masked(0, LOW, FAMILIES[0])],
-    )?;
     pretend_old(&mut filter)?;
     Ok(filter)
 }

@@ -14,7 +14,6 @@
 //! 48 + n  m      secrets
 //! ```
 
-use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
@@ -26,7 +25,7 @@ pub use bulkhead_proto::wire::StandbyPart;
 use bulkhead_proto::wire::{ManagerAddress, ManagerRecord, NodeRecord};
 use prost::Message;
 use sha2::{Digest as _, Sha256};
-use zeroize::{Zeroize as _, Zeroizing};
+use zeroize::{ZeroizeOnDrop, Zeroizing};
 
 use crate::seam::{EntropyError, SystemEntropy};
 use crate::unlock::UnlockKey;
@@ -39,7 +38,7 @@ const FILE_BYTES: usize = 64 << 10;
 const HEADER_BYTES: usize = MARK.len() + 32;
 
 /// What a key file holds. Cluster, node and role are those of the certificate.
-#[derive(Clone)]
+#[derive(Debug, Clone)] // each key in it hides itself
 pub struct KeyFile {
     /// Key, certificate and roots.
     pub credentials: Arc<Credentials>,
@@ -56,7 +55,7 @@ pub struct KeyFile {
 }
 
 /// What a manager keeps beside its credentials. A copy is for taking back a change that could not be written.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct ManagerPart {
     /// Its Raft member id.
     pub member: MemberId,
@@ -77,23 +76,6 @@ pub struct ManagerPart {
     pub listen: String,
     /// Where others reach it, `host:port`.
     pub advertise: String,
-}
-
-impl fmt::Debug for KeyFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KeyFile")
-            .field("subject", &self.subject())
-            .field("name", &self.name)
-            .finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for ManagerPart {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ManagerPart")
-            .field("member", &self.member)
-            .finish_non_exhaustive()
-    }
 }
 
 /// What a locked key file says without its unlock key.
@@ -163,7 +145,7 @@ pub enum StoreError {
 }
 
 /// What of the file is secret; empty where there is none.
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message, ZeroizeOnDrop)]
 #[prost(skip_debug)]
 struct Secrets {
     #[prost(bytes = "vec", tag = "1")]
@@ -174,21 +156,6 @@ struct Secrets {
     envelope_key: Vec<u8>,
     #[prost(bytes = "vec", tag = "4")]
     former_data_key: Vec<u8>,
-}
-
-impl Drop for Secrets {
-    fn drop(&mut self) {
-        self.key.zeroize();
-        self.data_key.zeroize();
-        self.envelope_key.zeroize();
-        self.former_data_key.zeroize();
-    }
-}
-
-impl fmt::Debug for Secrets {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secrets(…)")
-    }
 }
 
 impl KeyFile {
@@ -224,11 +191,17 @@ impl KeyFile {
         };
         let (generation, record, secrets) = parts(bytes).map_err(damaged)?;
         let node = NodeRecord::decode(record).map_err(|_| damaged("it does not decode"))?;
+        let certificate = Certificate::from_der(&node.certificate);
+        let certificate = certificate.map_err(|_| damaged("its certificate does not decode"));
         let (secrets, lock) = match (generation, unlock) {
             (0, _) => (Secrets::decode(secrets), None),
             (_, None) => {
-                let locked = glance(path, node, generation).map_err(damaged)?;
-                return Err(StoreError::Locked(Box::new(locked)));
+                return Err(StoreError::Locked(Box::new(Locked {
+                    path: path.to_owned(),
+                    name: node.name,
+                    subject: certificate?.subject(),
+                    generation,
+                })));
             }
             (_, Some(unlock)) => {
                 let opened = unlock.open(record, secrets);
@@ -240,7 +213,7 @@ impl KeyFile {
             }
         };
         let secrets = secrets.map_err(|_| damaged("its secret part does not decode"))?;
-        key_file(node, &secrets, lock).map_err(damaged)
+        key_file(node, certificate?, &secrets, lock).map_err(damaged)
     }
 
     /// Writes the file anew, mode 0600: after a crash the old or the new one is there, whole. Where this one is
@@ -296,7 +269,7 @@ impl KeyFile {
         secrets.encode_raw(&mut *content);
         Ok(match &self.lock {
             Some(lock) => {
-                let sealed = lock.seal(&record, content, &SystemEntropy)?;
+                let sealed = lock.seal(&record, &content, &SystemEntropy)?;
                 framed(lock.generation(), &record, &sealed)
             }
             None => framed(0, &record, &content),
@@ -304,21 +277,11 @@ impl KeyFile {
     }
 }
 
-/// The whole file. With its size known nothing is moved, and no copy stays behind unwiped.
+/// The whole file. `concat` allocates once, so no copy stays behind unwiped.
 fn framed(generation: u32, record: &[u8], secrets: &[u8]) -> Zeroizing<Vec<u8>> {
-    let length = u32::try_from(record.len()).unwrap_or(u32::MAX);
-    let mut bytes = Zeroizing::new(Vec::with_capacity(
-        HEADER_BYTES + 8 + record.len() + secrets.len(),
-    ));
-    bytes.extend_from_slice(MARK);
-    bytes.extend_from_slice(&[0; 32]);
-    bytes.extend_from_slice(&generation.to_le_bytes());
-    bytes.extend_from_slice(&length.to_le_bytes());
-    bytes.extend_from_slice(record);
-    bytes.extend_from_slice(secrets);
-    let sum = Sha256::digest(&bytes[HEADER_BYTES..]);
-    bytes[MARK.len()..HEADER_BYTES].copy_from_slice(&sum);
-    bytes
+    let length = u32::try_from(record.len()).unwrap_or(u32::MAX).to_le_bytes();
+    let rest = Zeroizing::new([&generation.to_le_bytes(), &length, record, secrets].concat());
+    Zeroizing::new([MARK, &Sha256::digest(&rest)[..], &rest].concat())
 }
 
 /// Which unlock key opens the secrets, the record, and the secrets.
@@ -387,25 +350,17 @@ pub(crate) fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, StoreError> {
     Ok(bytes)
 }
 
-/// What a locked file says of itself.
-fn glance(path: &Path, node: NodeRecord, generation: u32) -> Result<Locked, &'static str> {
-    let certificate =
-        Certificate::from_der(&node.certificate).map_err(|_| "its certificate does not decode")?;
-    Ok(Locked {
-        path: path.to_owned(),
-        name: node.name,
-        subject: certificate.subject(),
-        generation,
-    })
-}
-
-fn key_file(node: NodeRecord, secrets: &Secrets, lock: Option<UnlockKey>) -> Result<KeyFile, &'static str> {
+fn key_file(
+    node: NodeRecord,
+    certificate: Certificate,
+    secrets: &Secrets,
+    lock: Option<UnlockKey>,
+) -> Result<KeyFile, &'static str> {
     let former = (!node.former_root.is_empty()).then_some(node.former_root.as_slice());
     let bundle = Bundle::from_ders(node.roots).and_then(|bundle| bundle.with_former(former));
     let credentials = Arc::new(Credentials {
         key: Key::from_pkcs8(&secrets.key).map_err(|_| "its key is none")?,
-        certificate: Certificate::from_der(&node.certificate)
-            .map_err(|_| "its certificate does not decode")?,
+        certificate,
         chain: node.chain,
         bundle: bundle.map_err(|_| "its roots are none")?,
     });
@@ -467,10 +422,7 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut fresh = path.as_os_str().to_owned();
     fresh.push(".new");
     // One that a crash left may have any mode, or be a link: it goes, and ours is made anew.
-    match fs::remove_file(&fresh) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    remove_if_there(fresh.as_ref())?;
     let mut file = OpenOptions::new()
         .write(true)
         .create_new(true)
@@ -485,6 +437,13 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
         return Err(error);
     }
     File::open(folder)?.sync_all()
+}
+
+pub(crate) fn remove_if_there(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Removes a file of ours that stands in the clear, and first what is in it.

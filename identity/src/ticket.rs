@@ -60,6 +60,7 @@ impl fmt::Debug for TicketSecret {
 }
 
 /// A right to join, as a person carries it from a manager to a new node.
+#[derive(Debug)] // the digest is public
 pub struct Ticket {
     root_digest: [u8; 32],
     secret: TicketSecret,
@@ -95,14 +96,6 @@ impl Ticket {
     }
 }
 
-impl fmt::Debug for Ticket {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Ticket")
-            .field("root", &base32_lower().encode(&self.root_digest[..5]))
-            .finish_non_exhaustive()
-    }
-}
-
 /// A text that is not a ticket. What was typed is not repeated: it may hold most of a real one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TicketError {
@@ -133,25 +126,16 @@ impl FromStr for Ticket {
         if text.len() > TICKET_BYTES {
             return Err(TicketError::Long);
         }
-        let mut parts = text.trim().split('-');
-        let (Some(PREFIX), Some(version), Some(digest), Some(secret), None) = (
-            parts.next(),
-            parts.next(),
-            parts.next(),
-            parts.next(),
-            parts.next(),
-        ) else {
+        let parts: Vec<&str> = text.trim().split('-').collect();
+        let [PREFIX, version, digest, secret] = parts[..] else {
             return Err(TicketError::Shape);
         };
         if version != VERSION {
             return Err(TicketError::Version);
         }
-        let digest = base32_lower()
-            .decode(digest.as_bytes())
-            .map_err(|_| TicketError::Digest)?;
-        let secret = base32_lower()
-            .decode(secret.as_bytes())
-            .map_err(|_| TicketError::Secret)?;
+        let decode = |part: &str| base32_lower().decode(part.as_bytes());
+        let digest = decode(digest).map_err(|_| TicketError::Digest)?;
+        let secret = decode(secret).map_err(|_| TicketError::Secret)?;
         let secret = TicketSecret::from_wire(&Zeroizing::new(secret))?;
         Ok(Self {
             root_digest: digest.try_into().map_err(|_| TicketError::Digest)?,

@@ -7,18 +7,17 @@ use std::fmt;
 use std::str::FromStr;
 
 use bulkhead_proto::limits::UNLOCK_KEY_TEXT_BYTES;
-use chacha20poly1305::aead::{AeadInPlace as _, KeyInit as _};
-use chacha20poly1305::{Tag, XChaCha20Poly1305, XNonce};
+use chacha20poly1305::XChaCha20Poly1305;
+use chacha20poly1305::aead::{Aead as _, KeyInit as _, Payload};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
-use crate::seam::{Entropy, EntropyError};
+use crate::seam::{Entropy, EntropyError, random};
 use crate::{Unswapped, key_text};
 
 /// Bytes of the key itself.
 pub const UNLOCK_KEY_BYTES: usize = 32;
 const NONCE_BYTES: usize = 24;
-const TAG_BYTES: usize = 16;
 const PREFIX: &str = "BULKHEAD";
 const KIND: &str = "UNLOCK";
 const VERSION: &str = "1";
@@ -67,24 +66,20 @@ impl UnlockKey {
         key_text::write(&words, &self.key, check(self.generation, &self.key))
     }
 
-    /// Seals for one place (XChaCha20-Poly1305, draft-irtf-cfrg-xchacha-03): nonce, ciphertext, tag. The content is
-    /// overwritten.
+    /// Seals for one place (XChaCha20-Poly1305, draft-irtf-cfrg-xchacha-03): nonce, ciphertext, tag. The cipher
+    /// encrypts its copy of the content in place, so none stays behind in the clear.
     ///
     /// # Errors
     /// Where the system gives no random bytes.
     pub(crate) fn seal(
         &self,
         place: &[u8],
-        mut content: Zeroizing<Vec<u8>>,
+        msg: &[u8],
         entropy: &dyn Entropy,
     ) -> Result<Vec<u8>, EntropyError> {
-        let mut nonce = [0; NONCE_BYTES];
-        entropy.fill(&mut nonce)?;
-        let tag = self
-            .cipher()
-            .encrypt_in_place_detached(XNonce::from_slice(&nonce), &self.bound(place), &mut content)
-            .expect("far below the cipher's bound");
-        Ok([&nonce[..], &content, &tag].concat())
+        let (nonce, aad) = (random::<NONCE_BYTES>(entropy)?, &self.bound(place));
+        let sealed = self.cipher().encrypt(&nonce.into(), Payload { msg, aad });
+        Ok([&nonce[..], &sealed.expect("far below the cipher's bound")].concat())
     }
 
     /// Opens what was sealed for this place.
@@ -92,19 +87,10 @@ impl UnlockKey {
     /// # Errors
     /// [`Refused`].
     pub(crate) fn open(&self, place: &[u8], sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, Refused> {
-        let (nonce, rest) = sealed.split_at_checked(NONCE_BYTES).ok_or(Refused)?;
-        let at = rest.len().checked_sub(TAG_BYTES).ok_or(Refused)?;
-        let (ciphertext, tag) = rest.split_at(at);
-        let mut content = Zeroizing::new(ciphertext.to_vec());
-        self.cipher()
-            .decrypt_in_place_detached(
-                XNonce::from_slice(nonce),
-                &self.bound(place),
-                &mut content,
-                Tag::from_slice(tag),
-            )
-            .map_err(|_| Refused)?;
-        Ok(content)
+        let (nonce, msg) = sealed.split_first_chunk::<NONCE_BYTES>().ok_or(Refused)?;
+        let aad = &self.bound(place);
+        let opened = self.cipher().decrypt(nonce.into(), Payload { msg, aad });
+        opened.map(Zeroizing::new).map_err(|_| Refused)
     }
 
     fn cipher(&self) -> XChaCha20Poly1305 {
@@ -209,7 +195,7 @@ mod tests {
     #[test]
     fn what_is_sealed_opens_in_its_place_with_its_own_key_alone() {
         let content = || Zeroizing::new(b"a data key".to_vec());
-        let sealed = key(1).seal(b"here", content(), &SystemEntropy).expect("sealed");
+        let sealed = key(1).seal(b"here", &content(), &SystemEntropy).expect("sealed");
         assert_eq!(key(1).open(b"here", &sealed).expect("its own"), content());
         assert_eq!(key(1).open(b"there", &sealed), Err(Refused));
         assert_eq!(key(2).open(b"here", &sealed), Err(Refused), "another generation");

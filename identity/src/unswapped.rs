@@ -3,6 +3,7 @@
 //!
 //! It is small, because the limit of locked memory (`RLIMIT_MEMLOCK`) may be 64 KiB, and grows by one region at a time.
 //! A key that is at work is also, for moments, in registers and on stacks, and with autolock off it is in the key file.
+#![expect(unsafe_code, reason = "an allocator and a smart pointer of its own")]
 
 use std::alloc::Layout;
 use std::fmt;
@@ -26,10 +27,8 @@ static REGIONS: Mutex<Regions> = Mutex::new(Regions(Vec::new()));
 pub struct Unswapped<T>(NonNull<T>);
 
 // SAFETY: it owns its value, as a `Box` does.
-#[expect(unsafe_code, reason = "a smart pointer of its own")]
 unsafe impl<T: Send> Send for Unswapped<T> {}
 // SAFETY: as above; a shared handle gives shared access alone.
-#[expect(unsafe_code, reason = "a smart pointer of its own")]
 unsafe impl<T: Sync> Sync for Unswapped<T> {}
 
 impl<T> Unswapped<T> {
@@ -41,10 +40,7 @@ impl<T> Unswapped<T> {
     pub fn new(value: T) -> Self {
         let at = regions().take(Layout::new::<T>()).cast::<T>();
         // SAFETY: `take` gives memory of this layout that nobody else has.
-        #[expect(unsafe_code, reason = "a smart pointer of its own")]
-        unsafe {
-            at.write(value);
-        }
+        unsafe { at.write(value) };
         Self(at)
     }
 }
@@ -71,10 +67,7 @@ impl<const N: usize> Unswapped<[u8; N]> {
 impl<T> Drop for Unswapped<T> {
     fn drop(&mut self) {
         // SAFETY: the value was written by `new`, is dropped once, and its memory goes back after that.
-        #[expect(unsafe_code, reason = "a smart pointer of its own")]
-        unsafe {
-            self.0.drop_in_place();
-        }
+        unsafe { self.0.drop_in_place() };
         regions().give_back(self.0.cast(), Layout::new::<T>());
     }
 }
@@ -84,20 +77,14 @@ impl<T> Deref for Unswapped<T> {
 
     fn deref(&self) -> &T {
         // SAFETY: the value lives as long as the handle.
-        #[expect(unsafe_code, reason = "a smart pointer of its own")]
-        unsafe {
-            self.0.as_ref()
-        }
+        unsafe { self.0.as_ref() }
     }
 }
 
 impl<T> DerefMut for Unswapped<T> {
     fn deref_mut(&mut self) -> &mut T {
         // SAFETY: as for `deref`, and the handle is borrowed for as long.
-        #[expect(unsafe_code, reason = "a smart pointer of its own")]
-        unsafe {
-            self.0.as_mut()
-        }
+        unsafe { self.0.as_mut() }
     }
 }
 
@@ -133,7 +120,6 @@ struct Region {
 }
 
 // SAFETY: a region's memory belongs to the process, and is given out under the lock of `REGIONS`.
-#[expect(unsafe_code, reason = "it holds an address")]
 unsafe impl Send for Region {}
 
 impl Regions {
@@ -163,10 +149,7 @@ impl Regions {
         let (first, region) = owner.expect("given out by a region");
         for n in 0..layout.size() {
             // SAFETY: `take` gave these bytes to the one who now gives them back. Volatile, so that it is not left out.
-            #[expect(unsafe_code, reason = "wiping a value's bytes, whatever its type")]
-            unsafe {
-                at.add(n).write_volatile(0);
-            }
+            unsafe { at.add(n).write_volatile(0) };
         }
         region.used[first..first + slots(layout)].fill(false);
     }
@@ -181,7 +164,6 @@ impl Region {
     fn map() -> rustix::io::Result<Self> {
         let whole = GUARD_BYTES + REGION_BYTES + GUARD_BYTES;
         // SAFETY: a new mapping of nobody's, which is never unmapped; the middle is opened within its bounds.
-        #[expect(unsafe_code, reason = "mapping memory")]
         let (start, locked) = unsafe {
             let whole = mmap_anonymous(std::ptr::null_mut(), whole, ProtFlags::empty(), MapFlags::PRIVATE)?;
             let start = whole.byte_add(GUARD_BYTES);
@@ -207,7 +189,6 @@ impl Region {
         let first = self.used.windows(slots).position(|run| !run.contains(&true))?;
         self.used[first..first + slots].fill(true);
         // SAFETY: the slot is inside of the mapping.
-        #[expect(unsafe_code, reason = "an address inside of the mapping")]
         Some(unsafe { self.start.add(first * SLOT_BYTES) })
     }
 
