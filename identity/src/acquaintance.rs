@@ -76,12 +76,13 @@ impl Acquaintance {
         current: &Credentials,
         managers: &[ManagerAddress],
     ) -> Result<Believed, Doubt> {
+        let any_manager = || Believed {
+            managers: managers.to_vec(),
+            expect: Expect::AnyManager,
+        };
         // Kept by a version that knew no keys: the first contact brings them.
         if managers.iter().all(|manager| manager.keys.is_empty()) {
-            return Ok(Believed {
-                managers: managers.to_vec(),
-                expect: Expect::AnyManager,
-            });
+            return Ok(any_manager());
         }
         let in_touch_before = {
             let memory = self.memory();
@@ -103,10 +104,7 @@ impl Acquaintance {
                 self.memory().introduced = Some((Instant::now(), introduced.clone()));
                 Ok(Believed::of(introduced))
             }
-            Err(Doubt::Few { .. }) if in_touch_before => Ok(Believed {
-                managers: managers.to_vec(),
-                expect: Expect::AnyManager,
-            }),
+            Err(Doubt::Few { .. }) if in_touch_before => Ok(any_manager()),
             Err(doubt) => Err(doubt),
         }
     }

@@ -4,25 +4,23 @@
 //! What is signed is bound to the cluster, the node, the new key and a challenge that the manager drew a moment ago, so an
 //! old request is worth nothing; and a copied one only gives a certificate for a key that the copier does not have.
 
-use std::fmt;
 use std::time::Duration;
 
 use bulkhead_proto::limits::MESSAGE_BYTES;
 use bulkhead_proto::wire::enrolment_client::EnrolmentClient;
 use bulkhead_proto::wire::{GetRootRequest, RenewRequest, ReturnRequest};
-use bulkhead_proto::{ClusterId, NodeId};
 use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
+use tonic::transport::Channel;
 
 use crate::certificate::parse;
 use crate::follow::Renewal;
-use crate::key::POINT_BYTES;
-use crate::seam::{Entropy, EntropyError};
+use crate::seam::{Entropy, EntropyError, millis, random};
 use crate::{
-    BundleError, Certificate, Credentials, CredentialsError, DialError, KeyError, ProfileError, tls,
+    BundleError, Certificate, Credentials, CredentialsError, DialError, KeyError, ProfileError, Subject, tls,
 };
 
 /// A challenge is answered within this time.
@@ -31,16 +29,10 @@ const ANSWER: Duration = Duration::from_secs(60);
 const CALL: Duration = Duration::from_secs(10);
 const NONCE_BYTES: usize = 16;
 const TIME_BYTES: usize = 8;
-const TAG_BYTES: usize = 32;
 
 /// Draws challenges and knows its own again, without keeping them.
+#[derive(Debug)] // ring prints no key
 pub struct Challenges(hmac::Key);
-
-impl fmt::Debug for Challenges {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Challenges(…)")
-    }
-}
 
 impl Challenges {
     /// Challenges of this program's life.
@@ -57,8 +49,7 @@ impl Challenges {
     /// # Errors
     /// Where there are no random bytes.
     pub fn draw(&self, entropy: &dyn Entropy, now: Duration) -> Result<Vec<u8>, EntropyError> {
-        let mut challenge = vec![0; NONCE_BYTES];
-        entropy.fill(&mut challenge)?;
+        let mut challenge = random::<NONCE_BYTES>(entropy)?.to_vec();
         challenge.extend(millis(now).to_be_bytes());
         let tag = hmac::sign(&self.0, &challenge);
         challenge.extend(tag.as_ref());
@@ -70,18 +61,10 @@ impl Challenges {
         let Some((drawn, tag)) = challenge.split_at_checked(NONCE_BYTES + TIME_BYTES) else {
             return false;
         };
-        if tag.len() != TAG_BYTES || hmac::verify(&self.0, drawn, tag).is_err() {
-            return false;
-        }
-        let at = drawn[NONCE_BYTES..].try_into().map_or(0, u64::from_be_bytes);
-        millis(now)
-            .checked_sub(at)
-            .is_some_and(|age| age <= millis(ANSWER))
+        let at = drawn[NONCE_BYTES..].try_into().map_or(0, i64::from_be_bytes);
+        let age = millis(now).saturating_sub(at);
+        hmac::verify(&self.0, drawn, tag).is_ok() && (0..=millis(ANSWER)).contains(&age)
     }
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// What a signature is for: one that was given for one thing is worth nothing for another.
@@ -93,46 +76,38 @@ pub enum Purpose<'a> {
     Introduction,
 }
 
-/// Signs a challenge with the key of these credentials.
-pub(crate) fn sign(
-    current: &Credentials,
-    challenge: &[u8],
-    purpose: Purpose<'_>,
-) -> Result<Vec<u8>, KeyError> {
-    let subject = current.certificate.subject();
-    let message = message(subject.cluster, subject.node, challenge, purpose);
-    current.key.sign(&message)
-}
-
-fn message(cluster: ClusterId, node: NodeId, challenge: &[u8], purpose: Purpose<'_>) -> Vec<u8> {
-    let (purpose, csr) = match purpose {
-        Purpose::Return(csr) => (b"bulkhead return 1\0".as_slice(), csr),
-        Purpose::Introduction => (b"bulkhead introduce 1\0".as_slice(), b"".as_slice()),
-    };
-    [
-        purpose,
-        cluster.as_bytes(),
-        node.as_bytes(),
-        &Sha256::digest(challenge),
-        &Sha256::digest(csr),
-    ]
-    .concat()
+impl Purpose<'_> {
+    /// What the holder of a certificate signs to answer a challenge for this purpose.
+    pub(crate) fn message(self, certificate: &Certificate, challenge: &[u8]) -> Vec<u8> {
+        let (purpose, csr) = match self {
+            Purpose::Return(csr) => (b"bulkhead return 1\0".as_slice(), csr),
+            Purpose::Introduction => (b"bulkhead introduce 1\0".as_slice(), b"".as_slice()),
+        };
+        let Subject { cluster, node, .. } = certificate.subject();
+        let (challenge, csr) = (Sha256::digest(challenge), Sha256::digest(csr));
+        [purpose, cluster.as_bytes(), node.as_bytes(), &challenge, &csr].concat()
+    }
 }
 
 /// Whether the key of this certificate signed this challenge for this purpose.
 pub fn proves(certificate: &Certificate, challenge: &[u8], purpose: Purpose<'_>, signature: &[u8]) -> bool {
-    let Ok(x509) = parse(certificate.der()) else {
-        return false;
-    };
-    let spki = x509.public_key().raw;
-    let Some(point) = spki.len().checked_sub(POINT_BYTES).and_then(|at| spki.get(at..)) else {
-        return false;
-    };
-    let subject = certificate.subject();
-    let message = message(subject.cluster, subject.node, challenge, purpose);
-    UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, point)
-        .verify(&message, signature)
-        .is_ok()
+    let message = purpose.message(certificate, challenge);
+    parse(certificate.der()).is_ok_and(|x509| {
+        let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &x509.public_key().subject_public_key);
+        key.verify(&message, signature).is_ok()
+    })
+}
+
+/// Connects to a manager without showing a certificate, and asks it for a challenge.
+pub(crate) async fn challenged(
+    current: &Credentials,
+    address: &str,
+    expect: tls::Expect,
+) -> Result<(EnrolmentClient<Channel>, Vec<u8>), ComebackError> {
+    let channel = tls::bundle_channel(&current.bundle, address, expect)?;
+    let mut client = EnrolmentClient::new(channel).max_decoding_message_size(MESSAGE_BYTES);
+    let root = client.get_root(GetRootRequest {}).await.map_err(Box::new)?;
+    Ok((client, root.into_inner().challenge))
 }
 
 /// Why a node did not come back.
@@ -190,16 +165,14 @@ pub async fn come_back(
     entropy: &dyn Entropy,
 ) -> Result<Credentials, ComebackError> {
     let subject = current.certificate.subject();
-    let channel = tls::bundle_channel(&current.bundle, address, expect)?;
-    let mut client = EnrolmentClient::new(channel).max_decoding_message_size(MESSAGE_BYTES);
     let asked = async {
-        let root = client.get_root(GetRootRequest {}).await.map_err(Box::new)?;
-        let challenge = root.into_inner().challenge;
+        let (mut client, challenge) = challenged(current, address, expect).await?;
         let renewal = Renewal::new(entropy)?;
         let RenewRequest { csr, request_id, .. } = renewal.request.clone();
+        let message = Purpose::Return(&csr).message(&current.certificate, &challenge);
         let request = ReturnRequest {
             node_id: subject.node.to_wire(),
-            signature: sign(current, &challenge, Purpose::Return(&csr))?,
+            signature: current.key.sign(&message)?,
             key_id: current.key.key_id().to_wire(),
             certificate: current.certificate.der().to_vec(),
             chain: current.chain.clone(),
@@ -253,9 +226,8 @@ mod tests {
             credentials(&authority, Role::Worker, 1),
             credentials(&authority, Role::Worker, 2),
         );
-        let subject = mine.certificate.subject();
         let sign = |by: &Credentials, challenge: &[u8], csr: &[u8]| {
-            let message = message(subject.cluster, subject.node, challenge, Purpose::Return(csr));
+            let message = Purpose::Return(csr).message(&mine.certificate, challenge);
             by.key.sign(&message).expect("signed")
         };
         let good = sign(&mine, b"now", b"csr");

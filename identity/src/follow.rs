@@ -1,8 +1,6 @@
 //! How a node follows its cluster through a rotation of the root, as one pure decision: managers, workers and contexts
 //! each learn in their own way what the cluster trusts, and do the same about it.
 
-use std::fmt;
-
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::{RenewRequest, RenewResponse, Role};
@@ -49,15 +47,10 @@ pub fn due(current: &Credentials, told: &Told<'_>) -> Option<Due> {
 
 /// A certificate for a new key, to be asked for until it comes. All attempts have the key in common: where the answer to the last
 /// one was lost, and nothing happened to the node since, its certificate comes again.
+#[derive(Debug)]
 pub struct Renewal {
     key: Key,
     pub(crate) request: RenewRequest,
-}
-
-impl fmt::Debug for Renewal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Renewal").finish_non_exhaustive()
-    }
 }
 
 impl Renewal {

@@ -8,14 +8,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_proto::NodeId;
-use bulkhead_proto::limits::MESSAGE_BYTES;
-use bulkhead_proto::wire::enrolment_client::EnrolmentClient;
-use bulkhead_proto::wire::{GetRootRequest, IntroduceRequest, ManagerAddress};
+use bulkhead_proto::wire::{IntroduceRequest, ManagerAddress};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
 
-use crate::comeback::{ComebackError, Purpose, sign};
+use crate::comeback::{ComebackError, Purpose, challenged};
 use crate::{Credentials, Known, tls};
 
 /// One manager's answer.
@@ -149,10 +147,8 @@ impl Count<'_> {
             .filter(|key| self.believes(manager, |it| it.keys.contains(key)));
         let keys: Vec<Vec<u8>> = keys.cloned().collect();
         // To have no key here means to be known without one, never that all were refused.
-        let keyless = self
-            .known
-            .iter()
-            .any(|it| is_same(it, manager) && it.keys.is_empty());
+        let mut known = self.known.iter();
+        let keyless = known.any(|it| is_same(it, manager) && it.keys.is_empty());
         (keyless || !keys.is_empty()).then(|| ManagerAddress {
             keys,
             ..manager.clone()
@@ -161,10 +157,8 @@ impl Count<'_> {
 
     fn believes(&self, manager: &ManagerAddress, has: impl Fn(&ManagerAddress) -> bool) -> bool {
         let lists = |list: &[ManagerAddress]| list.iter().any(|it| is_same(it, manager) && has(it));
-        let others = self
-            .heard
-            .iter()
-            .filter(|answer| answer.by.as_bytes() != manager.node_id.as_slice());
+        let is_other = |answer: &&&Answer| answer.by.as_bytes() != manager.node_id.as_slice();
+        let others = self.heard.iter().filter(is_other);
         let all = others.clone().count();
         let yes = others.filter(|answer| lists(&answer.managers)).count();
         let (no, needed) = (all - yes, self.needed.max(1));
@@ -184,23 +178,19 @@ fn is_same(one: &ManagerAddress, other: &ManagerAddress) -> bool {
 /// as many as are needed have answered the others are waited for a moment only. `known` decides which key each of them must prove.
 pub async fn ask(current: &Credentials, managers: &[ManagerAddress], known: &Known, quorum: Quorum) -> Heard {
     let own = current.certificate.subject().node;
-    let others = managers.iter().take(MANAGERS).filter_map(|manager| {
-        let node = NodeId::try_from(manager.node_id.as_slice()).ok()?;
-        (node != own).then_some((node, manager))
-    });
-    let mut asked: FuturesUnordered<_> = others
-        .map(|(node, manager)| async move {
-            let answer = timeout(CALL, ask_one(current, node, &manager.address, known)).await;
+    let mut asked = FuturesUnordered::new();
+    for ManagerAddress { node_id, address, .. } in managers.iter().take(MANAGERS) {
+        let Some(node) = NodeId::try_from(&node_id[..]).ok().filter(|node| *node != own) else {
+            continue;
+        };
+        asked.push(async move {
+            let answer = timeout(CALL, ask_one(current, node, address, known)).await;
             answer.unwrap_or(Err(ComebackError::Late)).inspect_err(|error| {
-                let error = error as &dyn std::error::Error;
-                tracing::debug!(
-                    manager = manager.address,
-                    error,
-                    "a manager does not say who the managers are"
-                );
+                let (manager, error) = (address, error as &dyn std::error::Error);
+                tracing::debug!(manager, error, "a manager does not say who the managers are");
             })
-        })
-        .collect();
+        });
+    }
     let mut heard = Heard::default();
     while heard.answers.len() < quorum.of(managers.len().saturating_sub(heard.new)) {
         match asked.next().await {
@@ -238,15 +228,12 @@ async fn ask_one(
     known: &Known,
 ) -> Result<Answer, ComebackError> {
     let expect = tls::Expect::Manager(node, known.clone());
-    let channel = tls::bundle_channel(&current.bundle, address, expect)?;
-    let mut client = EnrolmentClient::new(channel).max_decoding_message_size(MESSAGE_BYTES);
-    let root = client.get_root(GetRootRequest {}).await.map_err(Box::new)?;
-    let challenge = root.into_inner().challenge;
-    let subject = current.certificate.subject();
+    let (mut client, challenge) = challenged(current, address, expect).await?;
+    let message = Purpose::Introduction.message(&current.certificate, &challenge);
     let request = IntroduceRequest {
-        node_id: subject.node.to_wire(),
+        node_id: current.certificate.subject().node.to_wire(),
         key_id: current.key.key_id().to_wire(),
-        signature: sign(current, &challenge, Purpose::Introduction)?,
+        signature: current.key.sign(&message)?,
         certificate: current.certificate.der().to_vec(),
         chain: current.chain.clone(),
         challenge,

@@ -165,7 +165,7 @@ impl Signer for Key {
 }
 
 /// Bytes of an uncompressed P-256 point (SEC 1 §2.3.3).
-pub(crate) const POINT_BYTES: usize = 65;
+const POINT_BYTES: usize = 65;
 
 /// SubjectPublicKeyInfo of a P-256 key up to its point (RFC 5480 §2): id-ecPublicKey, prime256v1.
 const SPKI_PREFIX: [u8; 26] = [

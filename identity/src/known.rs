@@ -24,7 +24,10 @@ impl Known {
 
     /// Those of a list that does not change.
     pub fn of(managers: Vec<ManagerAddress>) -> Self {
-        Self::by(move |node, keys| lists(&managers, node, keys))
+        Self::by(move |node, keys| {
+            let mut of_node = managers.iter().filter(|it| it.node_id == node.as_bytes());
+            of_node.any(|it| has(it, keys))
+        })
     }
 
     pub(crate) fn knows(&self, node: NodeId, keys: &[KeyId]) -> bool {
@@ -36,12 +39,6 @@ impl fmt::Debug for Known {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Known(…)")
     }
-}
-
-/// Whether the list has this manager with one of these keys.
-pub fn lists(managers: &[ManagerAddress], node: NodeId, keys: &[KeyId]) -> bool {
-    let of_node = managers.iter().filter(|it| it.node_id == node.as_bytes());
-    of_node.into_iter().any(|it| has(it, keys))
 }
 
 /// Whether this manager has one of these keys. An entry without any was written by a version that kept none: the

@@ -41,7 +41,7 @@ pub(crate) fn lineage<'a>(key: KeyId, shown: &'a [CertificateDer<'a>]) -> Vec<Ke
     let mut notes: Vec<Note> = shown.iter().filter_map(|der| read(der)).take(NOTES).collect();
     let mut keys = vec![key];
     while let Some(newest) = keys.last().copied()
-        && let Some(at) = notes.iter().position(|note| note.names(newest))
+        && let Some(at) = notes.iter().position(|note| note.next == newest.to_string())
     {
         let note = notes.swap_remove(at);
         // A note that its key did not sign is passed over; it was taken out, so the loop ends.
@@ -56,12 +56,6 @@ struct Note<'a> {
     der: &'a [u8],
     by: KeyId,
     next: String,
-}
-
-impl Note<'_> {
-    fn names(&self, key: KeyId) -> bool {
-        self.next == key.to_string()
-    }
 }
 
 fn read(der: &[u8]) -> Option<Note<'_>> {
