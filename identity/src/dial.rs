@@ -1,23 +1,16 @@
-//! From `host:port` to a TLS connection: name, TCP, handshake, each with a deadline and an error of its own.
+//! From `host:port` to a TCP connection: the name is resolved, then its addresses are tried, each step with a deadline and an error of its own.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
+use std::num::NonZeroU16;
 use std::time::Duration;
 
-use bulkhead_proto::ClusterId;
-use bulkhead_proto::limits::HANDSHAKE;
 use domain::base::name::UncertainName;
 use domain::resolv::StubResolver;
 use domain::resolv::stub::conf::ResolvConf;
-use rustls::ClientConfig;
-use rustls_pki_types::ServerName;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
-use crate::certificate::manager_name;
-use crate::net::Stream;
+use crate::net::{self, Stream};
 
 /// Longest `host:port`: a DNS name has at most 253 characters (RFC 1035 §2.3.4).
 const ADDRESS_CHARS: usize = 253 + 6;
@@ -85,6 +78,11 @@ pub enum DialError {
 }
 
 impl DialError {
+    pub(crate) fn tls(address: &str, source: io::Error) -> Self {
+        let address = address.to_owned();
+        Self::Tls { address, source }
+    }
+
     /// What to do next.
     pub fn hint(&self) -> &'static str {
         match self {
@@ -108,17 +106,11 @@ pub(crate) fn split(address: &str) -> Result<(&str, u16), DialError> {
         return Err(refuse());
     }
     let (host, port) = address.rsplit_once(':').ok_or_else(refuse)?;
-    let port = port
-        .parse()
-        .ok()
-        .filter(|&port: &u16| port != 0)
-        .ok_or_else(refuse)?;
-    let host = match host.strip_prefix('[') {
-        Some(rest) => rest
-            .strip_suffix(']')
-            .filter(|host| host.contains(':'))
-            .ok_or_else(refuse)?,
+    let port = port.parse::<NonZeroU16>().map_err(|_| refuse())?.get();
+    let host = match host.strip_prefix('[').map(|rest| rest.strip_suffix(']')) {
         None => host,
+        Some(Some(ipv6)) if ipv6.contains(':') => ipv6,
+        Some(_) => return Err(refuse()),
     };
     let name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     let literal = host.parse::<IpAddr>().is_ok();
@@ -141,18 +133,18 @@ pub async fn resolve(address: &str) -> Result<Vec<SocketAddr>, DialError> {
         host: host.to_owned(),
         source,
     };
-    let found = match timeout(RESOLVE, look_up(host)).await {
-        Ok(found) => found.map_err(refuse)?,
-        Err(_) => return Err(refuse(io::ErrorKind::TimedOut.into())),
-    };
+    let found = within(RESOLVE, look_up(host)).await.map_err(refuse)?;
     if found.is_empty() {
         return Err(refuse(io::ErrorKind::NotFound.into()));
     }
-    Ok(found
-        .into_iter()
-        .take(ADDRESSES)
-        .map(|ip| SocketAddr::new(ip, port))
-        .collect())
+    let found = found.into_iter().take(ADDRESSES);
+    Ok(found.map(|ip| SocketAddr::new(ip, port)).collect())
+}
+
+/// Fails with `TimedOut` where the work takes longer.
+pub(crate) async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let done = timeout(limit, work).await;
+    done.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 /// `/etc/hosts` first, then the name servers of `/etc/resolv.conf`, both read anew: a program runs for months.
@@ -164,24 +156,20 @@ async fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
     let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
     let known = in_hosts_file(&hosts, host);
     match known.is_empty() {
-        true => ask(name_servers(), host).await,
+        true => ask(name_servers(), host, ANSWERS).await,
         false => Ok(known),
     }
 }
 
 /// The addresses that name servers know of a name. Each server is asked by itself, and twice: the resolver takes the failure of the first for
 /// the answer, and sends a question that was lost again only after five seconds.
-async fn ask(conf: ResolvConf, host: &str) -> io::Result<Vec<IpAddr>> {
+async fn ask(conf: ResolvConf, host: &str, waits: [Duration; 2]) -> io::Result<Vec<IpAddr>> {
     let mut last = Ok(Vec::new());
-    for patience in ANSWERS {
+    for patience in waits {
         for server in &conf.servers {
             let servers = vec![server.clone()];
             let options = conf.options.clone();
-            let one = ask_one(ResolvConf { servers, options }, host);
-            last = match timeout(patience, one).await {
-                Ok(answer) => answer,
-                Err(_) => Err(io::ErrorKind::TimedOut.into()),
-            };
+            last = within(patience, ask_one(ResolvConf { servers, options }, host)).await;
             if last.as_ref().is_ok_and(|found| !found.is_empty()) {
                 return last;
             }
@@ -195,17 +183,19 @@ async fn ask_one(servers: ResolvConf, host: &str) -> io::Result<Vec<IpAddr>> {
     let resolver = StubResolver::from_conf(servers);
     // As resolv.conf(5) has it: a name with enough dots is tried as it is before the search list.
     let is_whole = host.matches('.').count() >= resolver.options().ndots;
-    match name {
-        UncertainName::Relative(name) if !is_whole => Ok(resolver.search_host(name).await?.iter().collect()),
-        UncertainName::Relative(name) => {
-            let found = resolver.lookup_host(name.clone().chain_root()).await?;
-            match found.is_empty() {
-                true => Ok(resolver.search_host(name).await?.iter().collect()),
-                false => Ok(found.iter().collect()),
-            }
+    let name = match name {
+        UncertainName::Absolute(name) => {
+            return Ok(resolver.lookup_host(name.for_ref()).await?.iter().collect());
         }
-        UncertainName::Absolute(name) => Ok(resolver.lookup_host(name.for_ref()).await?.iter().collect()),
+        UncertainName::Relative(name) => name,
+    };
+    if is_whole {
+        let found = resolver.lookup_host(name.clone().chain_root()).await?;
+        if !found.is_empty() {
+            return Ok(found.iter().collect());
+        }
     }
+    Ok(resolver.search_host(name).await?.iter().collect())
 }
 
 /// The addresses of a name in a hosts file, see hosts(5).
@@ -235,10 +225,9 @@ fn name_servers() -> ResolvConf {
 pub(crate) async fn connect(address: &str, found: &[SocketAddr]) -> Result<Stream, DialError> {
     let mut last = io::Error::from(io::ErrorKind::NotFound);
     for socket in found {
-        match timeout(CONNECT, Stream::connect(*socket)).await {
-            Ok(Ok(stream)) => return Ok(stream),
-            Ok(Err(error)) => last = error,
-            Err(_) => last = io::ErrorKind::TimedOut.into(),
+        match within(CONNECT, net::connect(*socket)).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) => last = error,
         }
     }
     Err(DialError::Tcp {
@@ -247,31 +236,12 @@ pub(crate) async fn connect(address: &str, found: &[SocketAddr]) -> Result<Strea
     })
 }
 
-/// Shakes hands; whoever answers must speak HTTP/2.
-pub(crate) async fn secure(
-    address: &str,
-    stream: Stream,
-    config: Arc<ClientConfig>,
-    name: ServerName<'static>,
-) -> Result<TlsStream<Stream>, DialError> {
-    let refuse = |source| DialError::Tls {
-        address: address.to_owned(),
-        source,
-    };
-    match timeout(HANDSHAKE, TlsConnector::from(config).connect(name, stream)).await {
-        Ok(Ok(stream)) if stream.get_ref().1.alpn_protocol().is_some() => Ok(stream),
-        Ok(Ok(_)) => Err(refuse(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "it did not choose HTTP/2",
-        ))),
-        Ok(Err(error)) => Err(refuse(error)),
-        Err(_) => Err(refuse(io::ErrorKind::TimedOut.into())),
-    }
-}
-
-/// The name that a manager of this cluster proves.
-pub(crate) fn server_name(cluster: ClusterId) -> ServerName<'static> {
-    ServerName::try_from(manager_name(cluster)).expect("a cluster id is a DNS label")
+/// One TCP connection to `host:port`. Without TLS over it, everybody on the way reads and writes along.
+///
+/// # Errors
+/// Where there is no connection.
+pub async fn reach(address: &str) -> Result<Stream, DialError> {
+    connect(address, &resolve(address).await?).await
 }
 
 #[cfg(test)]
@@ -323,7 +293,9 @@ mod tests {
                 conf.servers.push(ServerConf::new(address, Transport::UdpTcp));
             }
             conf.finalize();
-            let found = ask(conf, host).await.expect(host);
+            // The silent server is waited for briefly; the second wait is for a machine under load.
+            let waits = [Duration::from_millis(50), Duration::from_millis(400)];
+            let found = ask(conf, host, waits).await.expect(host);
             let wanted: Vec<IpAddr> = is_found.then(|| [192, 0, 2, 7].into()).into_iter().collect();
             assert_eq!(found, wanted, "{host}");
         }

@@ -11,15 +11,14 @@ mod attempts;
 
 use std::time::Duration;
 
-use bulkhead_proto::code::{CODE_KEY, Code, HINT_KEY};
+use bulkhead_proto::code::{Code, HINT_KEY};
 use bulkhead_proto::limits::CLOCK_SKEW;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::enrolment_client::EnrolmentClient;
 use bulkhead_proto::wire::{
     EnrolRequest, EnrolResponse, JoinProgress, ManagerAddress, NodeDescription, StepState,
 };
-use bulkhead_proto::{ClusterId, KeyId, MemberId, RequestId, Role};
-use rustls_pki_types::{CertificateDer, UnixTime};
+use bulkhead_proto::{MemberId, Role};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
@@ -28,8 +27,9 @@ use x509_parser::time::ASN1Time;
 use crate::dial::{self, DialError};
 use crate::seam::Clock;
 use crate::ticket::Ticket;
-use crate::{Bundle, Certificate, Credentials, Key, UnlockKey, tls};
+use crate::{Bundle, Credentials, UnlockKey, tls};
 
+use self::attempts::Attempt;
 pub use self::attempts::Attempts;
 
 /// Addresses that one join tries.
@@ -84,62 +84,29 @@ pub struct Enrolled {
 /// Why a join failed. `Display` says what happened and [`hint`](Self::hint) what to do next.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// No addresses, or too many.
-    #[error("a join takes 1 to {ADDRESSES} manager addresses")]
-    Addresses,
-    /// No connection, or the wrong one.
+    /// No connection, or the wrong one; another manager may do.
     #[error(transparent)]
     Dial(#[from] DialError),
-    /// The clocks differ.
-    #[error("this machine's clock says {ours}, the manager's says {theirs}")]
-    Clock {
-        /// Our time.
-        ours: String,
-        /// The manager's.
-        theirs: String,
-    },
-    /// No key.
-    #[error("no key could be made: the system gave no random bytes")]
-    Entropy,
-    /// The manager says no.
-    #[error("the manager at {address} refuses: {message}")]
-    Refused {
-        /// Who said it.
-        address: String,
-        /// The stable code, where it gave one.
-        code: Option<Code>,
-        /// Its words.
-        message: String,
-        /// The next step, in its words.
-        hint: String,
-    },
-    /// The manager cannot answer now, or its answer was lost.
-    #[error("the manager at {address} gives no answer: {message}")]
-    Unanswered {
-        /// Who was asked.
-        address: String,
-        /// What came instead.
-        message: String,
-    },
-    /// Nobody approved.
-    #[error("no operator approved this node before its ticket ended")]
-    Lapsed,
-    /// The ticket is for another role.
-    #[error("the ticket makes a {got}, and this program is a {wanted}")]
-    Role {
-        /// What this program is.
-        wanted: Role,
-        /// What the certificate says.
-        got: Role,
-    },
-    /// The answer does not fit what was asked.
-    #[error("the manager at {address} gave a certificate that is of no use: {what}")]
-    Certificate {
-        /// Who gave it.
-        address: String,
-        /// What is wrong with it.
-        what: String,
-    },
+    /// This manager is of no use now; another one may be.
+    #[error(transparent)]
+    Unavailable(Failure),
+    /// No other manager would help.
+    #[error(transparent)]
+    Final(Failure),
+}
+
+/// A failure in words.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct Failure {
+    code: Code,
+    message: String,
+    hint: String,
+}
+
+fn failure(code: Code, message: impl Into<String>, hint: &str) -> Failure {
+    let (message, hint) = (message.into(), hint.to_owned());
+    Failure { code, message, hint }
 }
 
 impl JoinError {
@@ -148,56 +115,24 @@ impl JoinError {
         match self {
             Self::Dial(DialError::WrongRoot { .. }) => Code::RootMismatch,
             Self::Dial(DialError::FormerRoot { .. }) => Code::TicketOld,
-            Self::Lapsed => Code::TicketExpired,
-            Self::Dial(DialError::Name { .. } | DialError::Tcp { .. }) | Self::Unanswered { .. } => {
-                Code::Unreachable
-            }
+            Self::Dial(DialError::Name { .. } | DialError::Tcp { .. }) => Code::Unreachable,
             Self::Dial(DialError::Tls { .. } | DialError::Protocol { .. }) => Code::WrongPeer,
-            Self::Dial(DialError::Address(_)) | Self::Addresses => Code::Invalid,
-            Self::Clock { .. } => Code::ClockSkew,
-            Self::Role { .. } => Code::TicketRole,
-            Self::Refused { code, .. } => code.unwrap_or(Code::JoinFailed),
-            Self::Entropy | Self::Certificate { .. } => Code::JoinFailed,
+            Self::Dial(DialError::Address(_)) => Code::Invalid,
+            Self::Unavailable(failure) | Self::Final(failure) => failure.code,
         }
     }
 
     /// What to do next.
     pub fn hint(&self) -> String {
-        let fixed = match self {
-            Self::Dial(error) => error.hint(),
-            Self::Addresses => "give --join HOST:PORT of one or more managers",
-            Self::Clock { .. } => {
-                "set both clocks, best by NTP, then join again; this manager did not hear the ticket"
-            }
-            Self::Entropy => "check that the getrandom system call is allowed",
-            Self::Refused {
-                code: Some(Code::TicketExpired | Code::TicketUsed | Code::TicketRefused),
-                hint,
-                ..
-            } if hint.is_empty() => "make a new one on a manager: bulkhead cluster ticket create",
-            Self::Refused { hint, .. } if !hint.is_empty() => hint,
-            Self::Refused { .. } => "read the manager's log for the reason",
-            Self::Unanswered { .. } => {
-                "check `bulkhead cluster status` there, then join again in the same way; it may have admitted this node \
-                 all the same, which used the ticket once: as long as this program runs, it is the same node when it \
-                 asks again"
-            }
-            Self::Lapsed => {
-                "make a new ticket, with a longer --ttl: bulkhead cluster ticket create --approve"
-            }
-            Self::Role { .. } => {
-                "make a ticket of this program's role: bulkhead cluster ticket create --role ROLE"
-            }
-            Self::Certificate { .. } => {
-                "the manager may run another version; read its log before joining again, since the ticket was used"
-            }
-        };
-        fixed.to_owned()
+        match self {
+            Self::Dial(error) => error.hint().to_owned(),
+            Self::Unavailable(failure) | Self::Final(failure) => failure.hint.clone(),
+        }
     }
 
-    /// Whether another manager may say yes where this one failed.
-    fn is_worth_another(&self) -> bool {
-        matches!(self, Self::Dial(_) | Self::Unanswered { .. } | Self::Clock { .. })
+    /// Whether asking again may help: nobody said no for good.
+    fn may_pass(&self) -> bool {
+        !matches!(self, Self::Final(failure) if failure.code != Code::Busy)
     }
 }
 
@@ -214,34 +149,31 @@ pub async fn enrol(
     steps: mpsc::Sender<JoinProgress>,
 ) -> Result<Enrolled, JoinError> {
     if request.addresses.is_empty() || request.addresses.len() > ADDRESSES {
-        return Err(JoinError::Addresses);
+        let message = format!("a join takes 1 to {ADDRESSES} manager addresses");
+        let hint = "give --join HOST:PORT of one or more managers";
+        return Err(JoinError::Final(failure(Code::Invalid, message, hint)));
     }
-    let (key, request_id) = attempts.of(&request)?;
     let joiner = Joiner {
-        key,
-        request_id,
+        attempt: attempts.of(&request).ok_or_else(no_entropy)?,
         request: &request,
         clock,
     };
     let steps = Steps(Some(steps));
-    let asked = joiner.ask_all(&steps).await;
-    let answered = match asked {
+    let answered = match joiner.ask_all(&steps).await {
         Ok(answered) if answered.answer.waits_until != 0 => {
             attempts.keep(&request);
-            Box::pin(joiner.until_judged(answered, &steps)).await
+            Box::pin(joiner.until_judged(&answered.answer, &steps)).await
         }
         asked => asked,
     };
-    match answered {
-        Ok(answered) => joiner.accept(answered, &steps).await,
-        Err(error) => {
-            // Had an earlier try been admitted, this one would be, too: the key is of no use, as one that was removed.
-            if !error.is_worth_another() && error.code() != Code::Busy {
-                attempts.forget();
-            }
-            Err(error)
-        }
+    // Had an earlier try been admitted, this one would be, too: the key is of no use, as one that was removed.
+    if answered.as_ref().is_err_and(|error| !error.may_pass()) {
+        attempts.forget();
     }
+    let answered = answered?;
+    let address = answered.address.clone();
+    let accepted = async { joiner.accept(answered) };
+    steps.run("certificate", &address, accepted).await
 }
 
 /// What a manager said, and the roots that it was verified under.
@@ -252,8 +184,7 @@ struct Answered {
 }
 
 struct Joiner<'a> {
-    key: Key,
-    request_id: RequestId,
+    attempt: Attempt,
     request: &'a Enrolment,
     clock: &'a dyn Clock,
 }
@@ -261,184 +192,133 @@ struct Joiner<'a> {
 impl Joiner<'_> {
     /// The answer of the first manager that gives one.
     async fn ask_all(&self, steps: &Steps) -> Result<Answered, JoinError> {
-        let mut last = JoinError::Addresses;
-        for address in &self.request.addresses {
-            match self.enrol_at(address, steps).await {
-                Err(error) if error.is_worth_another() => last = error,
-                answered => return answered,
+        let (last, others) = self.request.addresses.split_last().expect("there is one");
+        for address in others {
+            if let decided @ (Ok(_) | Err(JoinError::Final(_))) = self.enrol_at(address, steps).await {
+                return decided;
             }
         }
-        Err(last)
+        self.enrol_at(last, steps).await
     }
 
     /// Asks again until an operator has said yes or no, or the ticket ended. Managers that cannot answer now are waited
     /// for: who waits is committed.
-    async fn until_judged(&self, first: Answered, steps: &Steps) -> Result<Answered, JoinError> {
+    async fn until_judged(&self, first: &EnrolResponse, steps: &Steps) -> Result<Answered, JoinError> {
         const STEP: &str = "approval";
-        let until = first.answer.waits_until;
-        steps
-            .report(
-                STEP,
-                StepState::Waiting,
-                to_approve(&first.answer, self.key.key_id()),
-                None,
-            )
-            .await;
-        let silent = Steps(None);
-        loop {
+        // What an operator is to do, and how he knows this node.
+        let (name, until) = (quoted(&first.name), time_text(first.waits_until));
+        let key = self.attempt.key.key_id();
+        let detail = format!("for 'bulkhead node approve {name}', until {until}; this node's key is {key}");
+        steps.report(STEP, StepState::Waiting, detail, None).await;
+        let judged = loop {
             tokio::time::sleep(APPROVAL_POLL).await;
-            let judged = match Box::pin(self.ask_all(&silent)).await {
-                Ok(answered) if answered.answer.waits_until != 0 => continue,
-                Err(error) if error.is_worth_another() || error.code() == Code::Busy => {
-                    match self.now_ms() > until {
-                        true => Err(JoinError::Lapsed),
-                        false => continue,
-                    }
+            match Box::pin(self.ask_all(&Steps(None))).await {
+                Ok(answered) if answered.answer.waits_until != 0 => {}
+                Err(error) if error.may_pass() && self.clock.now_ms() <= first.waits_until => {}
+                Err(error) if error.may_pass() => {
+                    let message = "no operator approved this node before its ticket ended";
+                    let hint =
+                        "make a new ticket, with a longer --ttl: bulkhead cluster ticket create --approve";
+                    break Err(JoinError::Final(failure(Code::TicketExpired, message, hint)));
                 }
-                judged => judged,
-            };
-            steps.ended(STEP, "", judged.as_ref().err()).await;
-            return judged;
-        }
+                judged => break judged,
+            }
+        };
+        steps.ended(STEP, "", judged.as_ref().err()).await;
+        judged
     }
 
     async fn enrol_at(&self, address: &str, steps: &Steps) -> Result<Answered, JoinError> {
-        let found = steps
-            .run("name", address, async { Ok(dial::resolve(address).await?) })
-            .await?;
-        let stream = steps
-            .run("tcp", address, async {
-                Ok(dial::connect(address, &found).await?)
-            })
-            .await?;
-        let asked = self.now_ms();
+        let found = steps.run("name", address, dial::resolve(address)).await?;
+        let stream = steps.run("tcp", address, dial::connect(address, &found)).await?;
+        let asked = self.clock.now_ms();
         // On the heap: what a handshake holds makes large futures.
-        let roots =
-            Box::pin(async { Ok(tls::fetch_roots_over(address, stream, &self.request.ticket).await?) });
-        let (bundle, cluster, theirs) = steps.run("root", address, roots).await?;
-        let ours = asked.midpoint(self.now_ms());
-        steps
-            .run("clock", address, async { compare_clocks(ours, theirs) })
-            .await?;
-        let answer = steps
-            .run(
-                "ticket",
-                address,
-                Box::pin(self.say_secret(address, &bundle, cluster)),
-            )
-            .await?;
+        let roots = Box::pin(tls::fetch_roots(address, stream, &self.request.ticket));
+        let (bundle, theirs) = steps.run("root", address, roots).await?;
+        let compared = compare_clocks(asked.midpoint(self.clock.now_ms()), theirs);
+        steps.run("clock", address, async { compared }).await?;
+        let answer = Box::pin(self.say_secret(address, &bundle));
         Ok(Answered {
+            answer: steps.run("ticket", address, answer).await?,
             address: address.to_owned(),
-            answer,
             bundle,
         })
     }
 
     /// The one place where the secret leaves, over a connection that chains to the ticket's root.
-    async fn say_secret(
-        &self,
-        address: &str,
-        bundle: &Bundle,
-        cluster: ClusterId,
-    ) -> Result<EnrolResponse, JoinError> {
+    async fn say_secret(&self, address: &str, bundle: &Bundle) -> Result<EnrolResponse, JoinError> {
         let config = std::sync::Arc::new(tls::client_config(None, bundle, tls::Expect::AnyManager));
-        let stream = tls::open(address, config, cluster).await?;
+        let stream = tls::open(address, config, bundle.cluster()).await?;
         let channel = tls::over(address, stream).await?;
         let mut client = EnrolmentClient::new(channel).max_decoding_message_size(ANSWER_BYTES);
         let message = EnrolRequest {
             ticket_secret: self.request.ticket.secret().expose().to_vec(),
-            csr: self.key.csr().map_err(|_| JoinError::Entropy)?,
+            csr: self.attempt.key.csr().map_err(|_| no_entropy())?,
             description: Some(self.request.description.clone()),
             advertise: self.request.advertise.clone(),
-            request_id: self.request_id.to_wire(),
+            request_id: self.attempt.request_id.to_wire(),
             name: self.request.name.clone(),
             role: self.request.role.to_wire().into(),
         };
-        match timeout(ENROL, client.enrol(message)).await {
-            Ok(answer) => answer
-                .map(tonic::Response::into_inner)
-                .map_err(|status| refusal(address, &status)),
-            Err(_) => Err(JoinError::Unanswered {
-                address: address.to_owned(),
-                message: format!("none within {} s", ENROL.as_secs()),
-            }),
+        let late = |_| Status::deadline_exceeded(format!("none within {} s", ENROL.as_secs()));
+        match timeout(ENROL, client.enrol(message))
+            .await
+            .map_err(late)
+            .flatten()
+        {
+            Ok(answer) => Ok(answer.into_inner()),
+            Err(status) => Err(refusal(address, &status)),
         }
     }
 
-    async fn accept(&self, answered: Answered, steps: &Steps) -> Result<Enrolled, JoinError> {
-        let Answered {
-            address,
-            answer,
-            bundle: pinned,
-        } = answered;
-        let now = UnixTime::since_unix_epoch(Duration::from_millis(self.clock.wall_millis()));
-        steps
-            .run("certificate", &address, async {
-                check(&self.key, self.request.role, &answer, &pinned, now, &address)
-            })
-            .await
-            .map(|(certificate, bundle)| Enrolled {
-                credentials: Credentials {
-                    key: self.key.clone(),
-                    certificate,
-                    chain: answer.chain,
-                    bundle,
-                },
-                name: answer.name,
-                member: (answer.member_id != 0).then_some(MemberId(answer.member_id)),
-                epoch: answer.epoch,
-                index: answer.index,
-                managers: answer.managers,
-                lock: UnlockKey::from_bytes(answer.unlock_generation, &answer.unlock_key),
-            })
-    }
-
-    fn now_ms(&self) -> i64 {
-        i64::try_from(self.clock.wall_millis()).unwrap_or(i64::MAX)
+    /// Takes an answer that is a certificate for our key, of the ticket's cluster and our role, under roots that include the
+    /// one that the ticket names.
+    fn accept(&self, answered: Answered) -> Result<Enrolled, JoinError> {
+        let (address, answer, named) = (answered.address, answered.answer, answered.bundle.ders());
+        let useless = |what: &str| {
+            let message = format!("the manager at {address} gave a certificate that is of no use: {what}");
+            let hint = "the manager may run another version; read its log before joining again, since the ticket was used";
+            JoinError::Final(failure(Code::JoinFailed, message, hint))
+        };
+        let bundle = Bundle::from_ders(answer.roots).map_err(|error| useless(&error.to_string()))?;
+        if !bundle.ders().iter().any(|root| named.contains(root)) {
+            return Err(useless("its roots leave out the one that the ticket names"));
+        }
+        let certificate = bundle.verify_held(&answer.certificate, &[], self.clock.now_ms());
+        let certificate = certificate.map_err(|error| useless(&error.to_string()))?;
+        if certificate.key_id() != self.attempt.key.key_id() {
+            return Err(useless("it is for another key"));
+        }
+        let (wanted, got) = (self.request.role, certificate.subject().role);
+        if got != wanted {
+            let message = format!("the ticket makes a {got}, and this program is a {wanted}");
+            let hint = "make a ticket of this program's role: bulkhead cluster ticket create --role ROLE";
+            return Err(JoinError::Final(failure(Code::TicketRole, message, hint)));
+        }
+        if (got == Role::Manager) != (answer.member_id != 0) {
+            return Err(useless("managers, and only they, get a member id"));
+        }
+        Ok(Enrolled {
+            credentials: Credentials {
+                key: self.attempt.key.clone(),
+                certificate,
+                chain: answer.chain,
+                bundle,
+            },
+            name: answer.name,
+            member: (answer.member_id != 0).then_some(MemberId(answer.member_id)),
+            epoch: answer.epoch,
+            index: answer.index,
+            managers: answer.managers,
+            lock: UnlockKey::from_bytes(answer.unlock_generation, &answer.unlock_key),
+        })
     }
 }
 
-/// Whether the answer is a certificate for our key, of the ticket's cluster and our role, under roots that include the
-/// one the ticket names.
-fn check(
-    key: &Key,
-    role: Role,
-    answer: &EnrolResponse,
-    pinned: &Bundle,
-    now: UnixTime,
-    address: &str,
-) -> Result<(Certificate, Bundle), JoinError> {
-    let refuse = |what: String| JoinError::Certificate {
-        address: address.to_owned(),
-        what,
-    };
-    let bundle = Bundle::from_ders(answer.roots.clone()).map_err(|error| refuse(error.to_string()))?;
-    let named = pinned.ders();
-    if !bundle.ders().iter().any(|root| named.contains(root)) {
-        return Err(refuse("its roots leave out the one that the ticket names".into()));
-    }
-    let leaf = CertificateDer::from(answer.certificate.as_slice());
-    let certificate = bundle
-        .verify_client(&leaf, &[], now)
-        .map_err(|error| refuse(error.to_string()))?;
-    if certificate.key_id() != key.key_id() {
-        return Err(refuse("it is for another key".into()));
-    }
-    let got = certificate.subject().role;
-    if got != role {
-        return Err(JoinError::Role { wanted: role, got });
-    }
-    if (got == Role::Manager) != (answer.member_id != 0) {
-        return Err(refuse("managers, and only they, get a member id".into()));
-    }
-    Ok((certificate, bundle))
-}
-
-/// What an operator is to do, and how he knows this node.
-fn to_approve(answer: &EnrolResponse, key: KeyId) -> String {
-    let name = quoted(&answer.name);
-    let until = time_text(answer.waits_until);
-    format!("for 'bulkhead node approve {name}', until {until}; this node's key is {key}")
+fn no_entropy() -> JoinError {
+    let message = "no key could be made: the system gave no random bytes";
+    let hint = "check that the getrandom system call is allowed";
+    JoinError::Final(failure(Code::JoinFailed, message, hint))
 }
 
 fn time_text(millis: i64) -> String {
@@ -449,44 +329,39 @@ fn time_text(millis: i64) -> String {
 }
 
 fn compare_clocks(ours_ms: i64, theirs_ms: i64) -> Result<(), JoinError> {
-    let apart = Duration::from_millis(ours_ms.abs_diff(theirs_ms));
-    if apart <= CLOCK_SKEW {
+    if Duration::from_millis(ours_ms.abs_diff(theirs_ms)) <= CLOCK_SKEW {
         return Ok(());
     }
-    Err(JoinError::Clock {
-        ours: time_text(ours_ms),
-        theirs: time_text(theirs_ms),
-    })
+    let (ours, theirs) = (time_text(ours_ms), time_text(theirs_ms));
+    let message = format!("this machine's clock says {ours}, the manager's says {theirs}");
+    let hint = "set both clocks, best by NTP, then join again; this manager did not hear the ticket";
+    Err(JoinError::Unavailable(failure(Code::ClockSkew, message, hint)))
 }
 
 /// A status that asks for patience is told from one that says no.
 fn refusal(address: &str, status: &Status) -> JoinError {
-    let address = address.to_owned();
-    let metadata = status.metadata();
-    let code = metadata
-        .get(CODE_KEY)
-        .and_then(|value| Code::parse(value.to_str().ok()?));
-    let message = quoted(status.message());
-    let again = matches!(
-        status.code(),
-        tonic::Code::Unavailable
-            | tonic::Code::DeadlineExceeded
-            | tonic::Code::Cancelled
-            | tonic::Code::Unknown
-    );
-    if again {
-        return JoinError::Unanswered { address, message };
+    use tonic::Code::{Cancelled, DeadlineExceeded, Unavailable, Unknown};
+    let said = quoted(status.message());
+    if let Unavailable | DeadlineExceeded | Cancelled | Unknown = status.code() {
+        let message = format!("the manager at {address} gives no answer: {said}");
+        let hint = "check `bulkhead cluster status` there, then join again in the same way; it may have admitted this node \
+                    all the same, which used the ticket once: as long as this program runs, it is the same node when it \
+                    asks again";
+        return JoinError::Unavailable(failure(Code::Unreachable, message, hint));
     }
-    let hint = metadata.get_bin(HINT_KEY).and_then(|value| value.to_bytes().ok());
-    let hint = hint
-        .map(|bytes| quoted(&String::from_utf8_lossy(&bytes)))
-        .unwrap_or_default();
-    JoinError::Refused {
-        address,
-        code,
-        message,
-        hint,
-    }
+    let code = bulkhead_proto::refusal::code(status).unwrap_or(Code::JoinFailed);
+    let hint = status.metadata().get_bin(HINT_KEY);
+    let hint = hint.and_then(|it| it.to_bytes().ok()).unwrap_or_default();
+    let hint = quoted(&String::from_utf8_lossy(&hint));
+    let hint = match (hint.as_str(), code) {
+        ("", Code::TicketExpired | Code::TicketUsed | Code::TicketRefused) => {
+            "make a new one on a manager: bulkhead cluster ticket create"
+        }
+        ("", _) => "read the manager's log for the reason",
+        (hint, _) => hint,
+    };
+    let message = format!("the manager at {address} refuses: {said}");
+    JoinError::Final(failure(code, message, hint))
 }
 
 /// Another's words, cut, as they may be shown.
@@ -502,11 +377,11 @@ impl Steps {
         &self,
         step: &str,
         address: &str,
-        work: impl Future<Output = Result<T, JoinError>>,
+        work: impl Future<Output = Result<T, impl Into<JoinError>>>,
     ) -> Result<T, JoinError> {
         self.report(step, StepState::Started, address.to_owned(), None)
             .await;
-        let done = work.await;
+        let done = work.await.map_err(Into::into);
         self.ended(step, address, done.as_ref().err()).await;
         done
     }

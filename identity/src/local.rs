@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
-use futures::{FutureExt as _, Stream, StreamExt as _};
+use futures::stream::{self, BoxStream, FuturesUnordered};
+use futures::{FutureExt as _, StreamExt as _};
 use hyper_util::rt::TokioIo;
 use rustix::fs::Mode;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
@@ -23,7 +23,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tonic::transport::{Channel, Endpoint};
 
 pub use self::dial::{DialError, Refused};
-use crate::net::Stream as NetStream;
+use crate::net::Stream;
 use crate::peer::{ConnectInfo, Connection, Peer};
 use crate::process::Program;
 use crate::store;
@@ -34,18 +34,18 @@ const GREETING: Duration = Duration::from_secs(2);
 const GREETED_AT_ONCE: usize = 64;
 /// Connections that wait to be accepted.
 const BACKLOG: i32 = 128;
+/// The programs that have a local socket.
+const SERVING: [Program; 2] = [Program::Manager, Program::Worker];
 
 /// The program that a socket is of, by its name: `manager.sock` or `worker.sock`, with anything before it.
 fn named(path: &Path) -> Option<Program> {
     let name = path.file_name()?.to_str()?;
-    let programs = [Program::Manager, Program::Worker];
-    programs
-        .into_iter()
-        .find(|program| name.ends_with(&format!("{program}.sock")))
+    let is_named = |program: &Program| name.ends_with(&format!("{program}.sock"));
+    SERVING.into_iter().find(is_named)
 }
 
 /// A connection of a process that may.
-pub type LocalConnection = Connection<NetStream>;
+pub type LocalConnection = Connection<Stream>;
 
 /// Listens on a socket of mode 0600, or 0660 in a folder that gives its files to its own group (set-group-ID): there somebody of that
 /// group is meant to come in, as the user of a worker that was not started as root. A socket that a dead program left there is replaced; it is removed when the stream
@@ -53,43 +53,33 @@ pub type LocalConnection = Connection<NetStream>;
 ///
 /// # Errors
 /// `AddrInUse` where a program answers there; otherwise what the system says, as of a folder that is not there.
-pub fn listen(
-    path: &Path,
-    own: Program,
-) -> io::Result<impl Stream<Item = io::Result<LocalConnection>> + Send + Unpin + use<>> {
+pub fn listen(path: &Path, own: Program) -> io::Result<BoxStream<'static, io::Result<LocalConnection>>> {
     #[cfg(feature = "simulated")]
     if let Some(world) = crate::simulated::world() {
-        return Ok(connections(Source::Simulated(world.listen_local(path)?)));
+        let (mut accepted, uid) = (world.listen_local(path)?, rustix::process::geteuid().as_raw());
+        let accepted = stream::poll_fn(move |cx| accepted.poll_recv(cx));
+        return Ok(accepted.map(move |stream| Ok(local(stream, uid))).boxed());
     }
     if named(path) != Some(own) {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidInput,
-            format!(
-                "the name of a {own}'s socket ends with {own}.sock: that is how a client says whom it means"
-            ),
-        ));
+        let why = format!(
+            "the name of a {own}'s socket ends with {own}.sock: that is how a client says whom it means"
+        );
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     }
     match fs::symlink_metadata(path) {
         Ok(found) if !found.file_type().is_socket() => {
-            return Err(io::Error::new(
-                io::ErrorKind::AlreadyExists,
-                "something that is no socket is in the way",
-            ));
+            let why = "something that is no socket is in the way";
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
         }
         Ok(_) if std::os::unix::net::UnixStream::connect(path).is_ok() => {
-            return Err(io::Error::new(
-                io::ErrorKind::AddrInUse,
-                "another program serves this data folder",
-            ));
+            let why = "another program serves this data folder";
+            return Err(io::Error::new(io::ErrorKind::AddrInUse, why));
         }
         Ok(_) | Err(_) => {} // stale, or not there: the bind says what else is wrong
     }
     // It comes into being under its name with its mode: at no time can others open it there.
     let fresh = path.with_extension("new");
-    match fs::remove_file(&fresh) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    store::remove_if_there(&fresh)?;
     let listener = bind(&fresh)?;
     fs::rename(&fresh, path)?;
     let socket = Socket {
@@ -98,7 +88,8 @@ pub fn listen(
         own,
         greeted: FuturesUnordered::new(),
     };
-    Ok(connections(Source::System(socket)))
+    let next = |mut socket: Socket| async { Some((Ok(socket.next().await), socket)) };
+    Ok(stream::unfold(socket, next).boxed())
 }
 
 /// A socket of mode 0600. The kernel makes the file with the mode that the socket itself has, so it never has a wider one, and no other
@@ -136,36 +127,15 @@ async fn greet(stream: &mut UnixStream, program: Program) -> io::Result<[u8; 16]
     Ok(answer)
 }
 
-/// Where connections come from.
-enum Source {
-    System(Socket),
-    #[cfg(feature = "simulated")]
-    Simulated(tokio::sync::mpsc::Receiver<Box<dyn crate::simulated::Io>>),
-}
-
-fn connections(source: Source) -> impl Stream<Item = io::Result<LocalConnection>> + Send + Unpin + use<> {
-    Box::pin(futures::stream::unfold(source, |mut source| async {
-        let connection = match &mut source {
-            Source::System(socket) => socket.next().await,
-            #[cfg(feature = "simulated")]
-            Source::Simulated(connections) => {
-                let uid = rustix::process::geteuid().as_raw();
-                local(NetStream::simulated(connections.recv().await?), uid)
-            }
-        };
-        Some((Ok(connection), source))
-    }))
-}
-
 /// A connection of this user.
-fn local(stream: NetStream, uid: u32) -> LocalConnection {
+fn local(stream: Stream, uid: u32) -> LocalConnection {
     let info = ConnectInfo {
         keys: [].into(),
         peer: Peer::Local { uid },
         address: None,
         opened_ms: 0,
     };
-    Connection::new(stream, info)
+    Connection { stream, info }
 }
 
 struct Socket {
@@ -208,7 +178,7 @@ impl Socket {
 /// A connection of somebody who means this program.
 async fn welcome(mut stream: UnixStream, uid: u32, own: Program) -> Option<LocalConnection> {
     match greet(&mut stream, own).await {
-        Ok(wanted) if wanted == *greeting(own) => return Some(local(NetStream::local(stream), uid)),
+        Ok(wanted) if wanted == *greeting(own) => return Some(local(Box::new(stream), uid)),
         Ok(_) => tracing::warn!(target: "audit", uid, "local connection refused: another program was meant"),
         Err(error) => tracing::debug!(%error, "a local connection said nothing"),
     }
@@ -233,16 +203,8 @@ pub fn connect(path: &Path) -> Channel {
     Endpoint::from_static("http://local").connect_with_connector_lazy(tower::service_fn(move |_| {
         let path = path.clone();
         async move {
-            #[cfg(feature = "simulated")]
-            if let Some(world) = crate::simulated::world() {
-                let connected = world.connect_local(&path).map_err(|error| DialError {
-                    path: path.clone(),
-                    why: error.into(),
-                })?;
-                return Ok(TokioIo::new(NetStream::simulated(connected)));
-            }
-            let stream = dial::dial(&path).await?;
-            Ok::<_, DialError>(TokioIo::new(NetStream::local(stream)))
+            let stream = dial::dial(&path).await;
+            stream.map(TokioIo::new).map_err(|why| DialError { path, why })
         }
     }))
 }
@@ -300,7 +262,7 @@ mod tests {
     }
 
     fn serve(
-        connections: impl Stream<Item = io::Result<LocalConnection>> + Send + Unpin + 'static,
+        connections: impl futures::Stream<Item = io::Result<LocalConnection>> + Send + Unpin + 'static,
     ) -> AbortOnDropHandle<()> {
         let server = tonic::transport::Server::builder().add_service(EnrolmentServer::new(SaysWho));
         AbortOnDropHandle::new(tokio::spawn(async move {

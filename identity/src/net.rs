@@ -3,6 +3,7 @@
 //! In a program these are the system's. With the feature `simulated` a simulation may put its own network in their place,
 //! for its own thread ([`crate::simulated`]); no program turns that feature on.
 
+use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -10,14 +11,73 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
+use futures::future::BoxFuture;
 use futures::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream, UnixStream};
+use tokio::net::{TcpListener, TcpStream};
 
-#[cfg(feature = "simulated")]
-use crate::simulated;
+/// What carries bytes both ways: TCP, the local socket, or a simulated network.
+pub trait Io: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
+impl<S: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Io for S {}
 
-/// The end of a connection that the door can reach: it hears whether the caller says anything, and may end it.
+/// A connection. One task reads and writes it, as handshakes and HTTP/2 do.
+pub type Stream = Box<dyn Io>;
+
+/// Connects over TCP.
+pub(crate) async fn connect(to: SocketAddr) -> io::Result<Stream> {
+    #[cfg(feature = "simulated")]
+    if let Some(connected) = crate::simulated::world().map(|world| world.connect(to)) {
+        return connected.await;
+    }
+    without_delay(TcpStream::connect(to).await?)
+}
+
+/// Small messages are not held back.
+fn without_delay(stream: TcpStream) -> io::Result<Stream> {
+    stream.set_nodelay(true)?;
+    Ok(Box::new(stream))
+}
+
+/// A listening socket, real or simulated.
+pub trait Accept: fmt::Debug + Send + Sync {
+    /// The next connection, and where it comes from. Cancel-safe: dropped before it is there, nothing is lost.
+    fn accept(&self) -> BoxFuture<'_, io::Result<(Stream, SocketAddr)>>;
+}
+
+impl Accept for TcpListener {
+    fn accept(&self) -> BoxFuture<'_, io::Result<(Stream, SocketAddr)>> {
+        Box::pin(async move {
+            let (stream, from) = TcpListener::accept(self).await?;
+            Ok((without_delay(stream)?, from))
+        })
+    }
+}
+
+/// Where a manager is reached.
+#[derive(Debug)]
+pub struct Listener(pub(crate) Box<dyn Accept>);
+
+impl Listener {
+    /// Listens at `IP:PORT`.
+    ///
+    /// # Errors
+    /// What the system says.
+    pub async fn bind(address: &str) -> io::Result<Self> {
+        #[cfg(feature = "simulated")]
+        if let Some(bound) = crate::simulated::world().map(|world| world.bind(address)) {
+            return bound.await.map(Self);
+        }
+        TcpListener::bind(address).await.map(Self::from)
+    }
+}
+
+impl From<TcpListener> for Listener {
+    fn from(listener: TcpListener) -> Self {
+        Self(Box::new(listener))
+    }
+}
+
+/// The listener's handle to an accepted connection: it notes whether the caller sends anything, and can end the connection.
 #[derive(Debug, Default)]
 pub(crate) struct Seat {
     heard: AtomicBool,
@@ -45,116 +105,53 @@ impl Seat {
     pub(crate) fn hear(&self) {
         self.heard.store(true, Ordering::Relaxed);
     }
+}
 
-    fn check(&self, cx: &Context<'_>) -> io::Result<()> {
+/// A connection that obeys its [`Seat`].
+#[derive(Debug)]
+pub(crate) struct Seated {
+    pub(crate) stream: Stream,
+    pub(crate) seat: Arc<Seat>,
+}
+
+impl Seated {
+    /// The connection, unless the listener ended it.
+    fn open(&mut self, cx: &Context<'_>) -> io::Result<Pin<&mut Stream>> {
         // The waker first: an end that comes in between finds it.
-        self.task.register(cx.waker());
-        match self.is_ended() {
+        self.seat.task.register(cx.waker());
+        match self.seat.is_ended() {
             true => Err(io::ErrorKind::ConnectionAborted.into()),
-            false => Ok(()),
+            false => Ok(Pin::new(&mut self.stream)),
         }
     }
 }
 
-/// A connection, over TCP or on the local socket. One task reads and writes it, as handshakes and HTTP/2 do.
-#[derive(Debug)]
-pub struct Stream {
-    kind: Kind,
-    seat: Option<Arc<Seat>>,
-}
-
-impl From<Kind> for Stream {
-    fn from(kind: Kind) -> Self {
-        Self { kind, seat: None }
-    }
-}
-
-#[derive(Debug)]
-enum Kind {
-    Tcp(TcpStream),
-    Local(UnixStream),
-    #[cfg(feature = "simulated")]
-    Simulated(Box<dyn simulated::Io>),
-}
-
-impl Stream {
-    /// Connects. Small messages are not held back.
-    ///
-    /// # Errors
-    /// What the system says.
-    pub(crate) async fn connect(to: SocketAddr) -> io::Result<Self> {
-        #[cfg(feature = "simulated")]
-        if let Some(connected) = simulated::world().map(|world| world.connect(to)) {
-            return Ok(Kind::Simulated(connected.await?).into());
-        }
-        let stream = TcpStream::connect(to).await?;
-        stream.set_nodelay(true)?;
-        Ok(Kind::Tcp(stream).into())
-    }
-
-    /// A stream of the local socket.
-    pub(crate) fn local(stream: UnixStream) -> Self {
-        Kind::Local(stream).into()
-    }
-
-    /// A stream of a simulated network.
-    #[cfg(feature = "simulated")]
-    pub(crate) fn simulated(stream: Box<dyn simulated::Io>) -> Self {
-        Kind::Simulated(stream).into()
-    }
-
-    /// The same, where the door can end it.
-    pub(crate) fn seated(self, seat: Arc<Seat>) -> Self {
-        Self {
-            seat: Some(seat),
-            ..self
-        }
-    }
-
-    /// What carries it, unless the door ended it.
-    fn open(self: Pin<&mut Self>, cx: &Context<'_>) -> io::Result<Pin<&mut dyn Both>> {
-        let Self { kind, seat } = self.get_mut();
-        if let Some(seat) = seat {
-            seat.check(cx)?;
-        }
-        Ok(match kind {
-            Kind::Tcp(stream) => Pin::new(stream),
-            Kind::Local(stream) => Pin::new(stream),
-            #[cfg(feature = "simulated")]
-            Kind::Simulated(stream) => Pin::new(stream),
-        })
-    }
-}
-
-trait Both: AsyncRead + AsyncWrite + Unpin {}
-impl<S: AsyncRead + AsyncWrite + Unpin> Both for S {}
-
-impl AsyncRead for Stream {
+impl AsyncRead for Seated {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
-        ready!(self.as_mut().open(cx)?.poll_read(cx, buffer))?;
-        if let Some(seat) = self.seat.as_ref().filter(|_| buffer.filled().len() > before) {
-            seat.hear();
+        let (this, before) = (self.get_mut(), buffer.filled().len());
+        ready!(this.open(cx)?.poll_read(cx, buffer))?;
+        if buffer.filled().len() > before {
+            this.seat.hear();
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for Seated {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.open(cx)?.poll_write(cx, bytes)
+        self.get_mut().open(cx)?.poll_write(cx, bytes)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.open(cx)?.poll_flush(cx)
+        self.get_mut().open(cx)?.poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.open(cx)?.poll_shutdown(cx)
+        self.get_mut().open(cx)?.poll_shutdown(cx)
     }
 
     fn poll_write_vectored(
@@ -162,62 +159,10 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.open(cx)?.poll_write_vectored(cx, parts)
+        self.get_mut().open(cx)?.poll_write_vectored(cx, parts)
     }
 
     fn is_write_vectored(&self) -> bool {
-        match &self.kind {
-            Kind::Tcp(stream) => stream.is_write_vectored(),
-            Kind::Local(stream) => stream.is_write_vectored(),
-            #[cfg(feature = "simulated")]
-            Kind::Simulated(_) => false,
-        }
-    }
-}
-
-/// Where a manager is reached.
-#[derive(Debug)]
-pub struct Listener(Door);
-
-#[derive(Debug)]
-enum Door {
-    Tcp(TcpListener),
-    #[cfg(feature = "simulated")]
-    Simulated(Box<dyn simulated::Accept>),
-}
-
-impl Listener {
-    /// Listens at `IP:PORT`.
-    ///
-    /// # Errors
-    /// What the system says.
-    pub async fn bind(address: &str) -> io::Result<Self> {
-        #[cfg(feature = "simulated")]
-        if let Some(bound) = simulated::world().map(|world| world.bind(address)) {
-            return Ok(Self(Door::Simulated(bound.await?)));
-        }
-        Ok(Self(Door::Tcp(TcpListener::bind(address).await?)))
-    }
-
-    /// The next connection. Cancel-safe: dropped before it is there, nothing is lost.
-    pub(crate) async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
-        match &self.0 {
-            Door::Tcp(listener) => {
-                let (stream, from) = listener.accept().await?;
-                stream.set_nodelay(true)?;
-                Ok((Kind::Tcp(stream).into(), from))
-            }
-            #[cfg(feature = "simulated")]
-            Door::Simulated(listener) => {
-                let (stream, from) = listener.accept().await?;
-                Ok((Kind::Simulated(stream).into(), from))
-            }
-        }
-    }
-}
-
-impl From<TcpListener> for Listener {
-    fn from(listener: TcpListener) -> Self {
-        Self(Door::Tcp(listener))
+        self.stream.is_write_vectored()
     }
 }

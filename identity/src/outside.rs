@@ -5,27 +5,26 @@
 //! calls. What is spoken over the connection is the caller's.
 
 use std::fmt;
-use std::io;
 use std::str::FromStr;
 use std::sync::Arc;
 
 use bulkhead_proto::limits;
-use rustls::client::Resumption;
-use rustls::sign::SingleCertAndKey;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::RootCertStore;
+use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+pub use crate::dial::reach as reach_plain;
 use crate::dial::{self, DialError};
 use crate::net::Stream;
-use crate::{Credentials, Identity, tls};
+use crate::{Identity, tls};
 
 /// HTTP/1.1 (RFC 7301).
 const ALPN: &[u8] = b"http/1.1";
 
 /// `https://host:port/path`, and nothing else: no user, no query, no fragment.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Url {
     /// `host:port`.
     address: String,
@@ -92,14 +91,8 @@ impl fmt::Display for Url {
     }
 }
 
-impl fmt::Debug for Url {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Url({self})")
-    }
-}
-
 /// The certificate authority under which a service outside proves itself.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Anchor(Arc<RootCertStore>);
 
 /// A certificate that nothing can be verified under.
@@ -146,18 +139,13 @@ impl Anchor {
     }
 }
 
-impl fmt::Debug for Anchor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Anchor").finish_non_exhaustive()
-    }
-}
-
 /// One connection to the service at `url`, as this node. The deadline is the caller's.
 ///
 /// # Errors
 /// Where there is no connection, or who answers does not prove the address's name under the anchor.
 pub async fn open(identity: &Identity, url: &Url, anchor: &Anchor) -> Result<TlsStream<Stream>, DialError> {
-    secure(url.address(), config(&identity.current(), anchor)).await
+    let own = tls::presented(&identity.current(), tls::ALPN_H2);
+    secure(url.address(), anchor, Some(own)).await
 }
 
 /// One connection to the server at `host:port`, which does not learn who calls. The deadline for the handshake is the caller's.
@@ -165,41 +153,20 @@ pub async fn open(identity: &Identity, url: &Url, anchor: &Anchor) -> Result<Tls
 /// # Errors
 /// As [`open`].
 pub async fn reach(address: &str, anchor: &Anchor) -> Result<TlsStream<Stream>, DialError> {
-    let mut config = tls::client_builder()
-        .with_root_certificates(anchor.0.clone())
-        .with_no_client_auth();
-    config.alpn_protocols = vec![ALPN.to_vec()];
-    config.resumption = Resumption::disabled();
-    secure(address, config).await
+    secure(address, anchor, None).await
 }
 
-/// The same without TLS: everybody on the way reads and writes along.
-///
-/// # Errors
-/// Where there is no connection.
-pub async fn reach_plain(address: &str) -> Result<Stream, DialError> {
-    dial::connect(address, &dial::resolve(address).await?).await
-}
-
-async fn secure(address: &str, config: ClientConfig) -> Result<TlsStream<Stream>, DialError> {
+async fn secure(
+    address: &str,
+    anchor: &Anchor,
+    own: Option<Arc<CertifiedKey>>,
+) -> Result<TlsStream<Stream>, DialError> {
+    let builder = tls::client_builder().with_root_certificates(anchor.0.clone());
+    let connector = TlsConnector::from(Arc::new(tls::finish_client(builder, own, ALPN)));
     let (host, _) = dial::split(address)?;
     let name = ServerName::try_from(host.to_owned()).map_err(|_| DialError::Address(address.to_owned()))?;
-    let stream = reach_plain(address).await?;
-    let handshake = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
-    handshake.map_err(|source: io::Error| DialError::Tls {
-        address: address.to_owned(),
-        source,
-    })
-}
-
-fn config(credentials: &Credentials, anchor: &Anchor) -> ClientConfig {
-    let presented = SingleCertAndKey::from(tls::presented(credentials, tls::ALPN_H2));
-    let mut config = tls::client_builder()
-        .with_root_certificates(anchor.0.clone())
-        .with_client_cert_resolver(Arc::new(presented));
-    config.alpn_protocols = vec![ALPN.to_vec()];
-    config.resumption = Resumption::disabled();
-    config
+    let handshake = connector.connect(name, reach_plain(address).await?).await;
+    handshake.map_err(|error| DialError::tls(address, error))
 }
 
 #[cfg(test)]

@@ -45,19 +45,8 @@ pub struct ConnectInfo {
 /// A stream together with what it proved: what tonic serves.
 #[derive(Debug)]
 pub struct Connection<S> {
-    stream: S,
-    info: ConnectInfo,
-}
-
-impl<S> Connection<S> {
-    pub(crate) fn new(stream: S, info: ConnectInfo) -> Self {
-        Self { stream, info }
-    }
-
-    /// Who the other end is.
-    pub(crate) fn peer(&self) -> &Peer {
-        &self.info.peer
-    }
+    pub(crate) stream: S,
+    pub(crate) info: ConnectInfo,
 }
 
 impl<S> Connected for Connection<S> {

@@ -6,25 +6,15 @@
 //! no such door. What TLS itself draws comes from the system all the same.
 
 use std::cell::RefCell;
-use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::rc::Rc;
 
 use futures::future::BoxFuture;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
-/// A stream of the simulated network.
-pub trait Io: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
-impl<S: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Io for S {}
-
-/// A listener of the simulated network.
-pub trait Accept: fmt::Debug + Send + Sync {
-    /// The next connection, and where it comes from. Cancel-safe.
-    fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Io>, SocketAddr)>>;
-}
+pub use crate::net::{Accept, Io};
 
 /// What a simulation puts in the system's place.
 pub trait World {

@@ -11,20 +11,18 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use bulkhead_proto::{ClusterId, NodeId, TaskId};
-use rustls::client::Resumption;
-use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use x509_parser::extensions::{GeneralName, ParsedExtension};
+use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::Key;
 use crate::certificate::CERTIFICATE_BYTES;
 use crate::seam::{Clock as _, SystemClock};
-use crate::tls::{client_builder, provider, server_builder};
+use crate::tls::{finish_client, finish_server, provider, verifying_servers};
 
 /// The application protocol of calls between tasks (RFC 7301): HTTP/2.
 const ALPN: &[u8] = b"bulkhead-call";
@@ -94,30 +92,28 @@ impl FromStr for Workload {
     type Err = WorkloadError;
 
     fn from_str(text: &str) -> Result<Self, WorkloadError> {
-        let rest = text.strip_prefix("spiffe://").ok_or(WorkloadError::Uri)?;
-        let parts: Vec<&str> = rest.splitn(6, '/').collect();
-        let (cluster, party) = match parts[..] {
-            [cluster, "service", service, "task", task] if !service.is_empty() => {
-                let (service, task) = (service.to_owned(), task.parse().map_err(|_| WorkloadError::Uri)?);
-                (cluster, Party::Task { service, task })
-            }
-            [cluster, "service", service] if !service.is_empty() => {
-                let service = service.to_owned();
-                (cluster, Party::Program { service })
-            }
-            [cluster, "ingress", node] => (
-                cluster,
-                Party::Ingress(node.parse().map_err(|_| WorkloadError::Uri)?),
-            ),
-            _ => return Err(WorkloadError::Uri),
-        };
-        let cluster = cluster.parse().map_err(|_| WorkloadError::Uri)?;
-        let read = Workload { cluster, party };
         // One task has one name.
-        (read.to_string() == text)
-            .then_some(read)
-            .ok_or(WorkloadError::Uri)
+        let read = parse(text).filter(|read| read.to_string() == text);
+        read.ok_or(WorkloadError::Uri)
     }
+}
+
+fn parse(text: &str) -> Option<Workload> {
+    let (cluster, path) = text.strip_prefix("spiffe://")?.split_once('/')?;
+    let party = match path.splitn(5, '/').collect::<Vec<_>>()[..] {
+        ["service", "", ..] => return None,
+        ["service", service, "task", task] => Party::Task {
+            service: service.to_owned(),
+            task: task.parse().ok()?,
+        },
+        ["service", service] => Party::Program {
+            service: service.to_owned(),
+        },
+        ["ingress", node] => Party::Ingress(node.parse().ok()?),
+        _ => return None,
+    };
+    let cluster = cluster.parse().ok()?;
+    Some(Workload { cluster, party })
 }
 
 impl Workload {
@@ -130,18 +126,10 @@ impl Workload {
             return Err(WorkloadError::Certificate);
         }
         let (rest, x509) = X509Certificate::from_der(der).map_err(|_| WorkloadError::Certificate)?;
-        let mut names = x509
-            .extensions()
-            .iter()
-            .filter_map(|it| match it.parsed_extension() {
-                ParsedExtension::SubjectAlternativeName(names) => Some(names),
-                _ => None,
-            });
-        match (rest, names.next(), names.next()) {
-            ([], Some(names), None) => match names.general_names[..] {
-                [GeneralName::URI(only)] => only.parse(),
-                _ => Err(WorkloadError::Certificate),
-            },
+        // An extension that is there twice is an error here.
+        let names = x509.subject_alternative_name().ok().flatten();
+        match (rest, names.map(|it| &it.value.general_names[..])) {
+            ([], Some([GeneralName::URI(only)])) => only.parse(),
             _ => Err(WorkloadError::Certificate),
         }
     }
@@ -175,9 +163,9 @@ pub struct Svid {
 }
 
 impl Svid {
-    fn certified(&self) -> CertifiedKey {
+    fn certified(&self) -> Arc<CertifiedKey> {
         let certificate = CertificateDer::from(self.certificate.clone());
-        CertifiedKey::new(vec![certificate], Arc::new(self.key.clone()))
+        Arc::new(CertifiedKey::new(vec![certificate], Arc::new(self.key.clone())))
     }
 }
 
@@ -218,18 +206,14 @@ impl Issuers {
 
 /// What a task is called with, which must be this one.
 pub fn client_config(caller: &Svid, issuers: &Issuers, called: TaskId) -> Arc<ClientConfig> {
-    let verifier = OneTask {
-        issuers: issuers.clone(),
-        cluster: caller.workload.cluster,
-        called,
-    };
-    let mut config = client_builder()
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier))
-        .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(caller.certified())));
-    config.alpn_protocols = vec![ALPN.to_vec()];
-    config.resumption = Resumption::disabled();
-    Arc::new(config)
+    let (issuers, cluster) = (issuers.clone(), caller.workload.cluster);
+    let builder = verifying_servers(Box::new(move |leaf, intermediates, now| {
+        match issuers.verify(leaf, intermediates, now) {
+            Ok(found) if (found.cluster, found.task()) == (cluster, Some(called)) => Ok(()),
+            _ => Err(CertificateError::ApplicationVerificationFailure.into()),
+        }
+    }));
+    Arc::new(finish_client(builder, Some(caller.certified()), ALPN))
 }
 
 /// By which name the caller asks for a task.
@@ -239,70 +223,27 @@ pub fn server_name(called: TaskId) -> ServerName<'static> {
 
 /// What the tasks of one node answer with. Who calls must have a certificate of the same issuers.
 pub fn server_config(tasks: &Tasks, issuers: &Issuers) -> Arc<ServerConfig> {
-    let mut config = server_builder()
-        .with_client_cert_verifier(issuers.0.clone())
-        .with_cert_resolver(Arc::new(tasks.clone()));
-    config.alpn_protocols = vec![ALPN.to_vec()];
-    config.session_storage = Arc::new(NoServerSessionStorage {});
-    config.send_tls13_tickets = 0;
-    Arc::new(config)
+    Arc::new(finish_server(issuers.0.clone(), Arc::new(tasks.clone()), &[ALPN]))
 }
 
 /// The tasks of one node that can be called. Clones share them.
-#[derive(Clone, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Tasks(Arc<RwLock<BTreeMap<TaskId, Arc<CertifiedKey>>>>);
 
 impl Tasks {
     /// These and no others.
     pub fn set<'a>(&self, svids: impl Iterator<Item = &'a Svid>) {
-        let tasks = svids.filter_map(|svid| Some((svid.workload.task()?, Arc::new(svid.certified()))));
+        let tasks = svids.filter_map(|svid| Some((svid.workload.task()?, svid.certified())));
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = tasks.collect();
-    }
-}
-
-impl fmt::Debug for Tasks {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Tasks(…)")
     }
 }
 
 impl ResolvesServerCert for Tasks {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let task = hello.server_name()?.strip_suffix(".task")?.parse().ok()?;
-        self.0
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&task)
-            .cloned()
+        let tasks = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        tasks.get(&task).cloned()
     }
-}
-
-/// Accepts one task.
-#[derive(Debug)]
-struct OneTask {
-    issuers: Issuers,
-    cluster: ClusterId,
-    called: TaskId,
-}
-
-impl ServerCertVerifier for OneTask {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>, // it chose the certificate; whom that names is compared below
-        _ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        match self.issuers.verify(leaf, intermediates, now) {
-            Ok(found) if (found.cluster, found.task()) == (self.cluster, Some(self.called)) => {
-                Ok(ServerCertVerified::assertion())
-            }
-            _ => Err(CertificateError::ApplicationVerificationFailure.into()),
-        }
-    }
-
-    crate::tls::signatures!();
 }
 
 #[cfg(any(test, feature = "authority"))]
@@ -312,18 +253,16 @@ pub use authority::Issuer;
 #[cfg(any(test, feature = "authority"))]
 mod authority {
     use bulkhead_proto::limits::WORKLOAD_CERTIFICATE;
-    use rcgen::{
-        BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
-        PKCS_ED25519, SanType, SubjectPublicKeyInfo,
-    };
+    use rcgen::{DnType, ExtendedKeyUsagePurpose, KeyPair, PKCS_ED25519, SanType};
     use ring::hkdf::{HKDF_SHA256, Salt};
     use rustls_pki_types::PrivatePkcs8KeyDer;
     use zeroize::Zeroizing;
 
     use super::*;
     use crate::IssueError;
-    use crate::authority::{params, serial};
+    use crate::authority::{authority_params, params, serial, sign_leaf};
     use crate::csr::PublicKey;
+    use crate::seam::millis;
 
     /// An Ed25519 key as PKCS#8 up to its 32 bytes (RFC 8410 §7).
     const PKCS8: [u8; 16] = [
@@ -334,18 +273,11 @@ mod authority {
 
     /// Vouches for tasks. It follows from a secret that all managers have, so that each of them can sign without asking another, nothing
     /// more has to be kept, and a new secret is a new issuer.
+    #[derive(Debug)] // rcgen prints no key
     pub struct Issuer {
         cluster: ClusterId,
         der: Vec<u8>,
         issuer: rcgen::Issuer<'static, KeyPair>,
-    }
-
-    impl fmt::Debug for Issuer {
-        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.debug_struct("Issuer")
-                .field("cluster", &self.cluster)
-                .finish_non_exhaustive()
-        }
     }
 
     impl Issuer {
@@ -367,13 +299,8 @@ mod authority {
             // The same bytes at each manager: their times say nothing, and Ed25519 signs without chance.
             let number = [&[1; 12][..], &epoch.to_be_bytes()].concat();
             let number = number.try_into().expect("16 bytes");
-            let mut own = params(number, 0, i64::from(u32::MAX) * 1_000)?;
-            own.distinguished_name
-                .push(DnType::OrganizationName, cluster.to_string());
-            own.distinguished_name
-                .push(DnType::CommonName, format!("tasks {epoch}"));
-            own.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-            own.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+            let validity = params(number, 0, i64::from(u32::MAX) * 1_000)?;
+            let own = authority_params(validity, &cluster.to_string(), &format!("tasks {epoch}"), 0);
             let der = own.self_signed(&key)?.der().to_vec();
             let issuer = rcgen::Issuer::from_ca_cert_der(&CertificateDer::from(der.as_slice()), key)?;
             Ok(Self { cluster, der, issuer })
@@ -397,11 +324,11 @@ mod authority {
             if workload.cluster != self.cluster {
                 return Err(IssueError::Cluster(self.cluster));
             }
-            let life = i64::try_from(WORKLOAD_CERTIFICATE.as_millis()).map_err(|_| IssueError::Validity)?;
-            let mut leaf: CertificateParams = params(
+            let from = now_ms.saturating_sub(EARLIER_MS).max(0);
+            let mut leaf = params(
                 serial()?,
-                now_ms.saturating_sub(EARLIER_MS).max(0),
-                now_ms.checked_add(life).ok_or(IssueError::Validity)?,
+                from,
+                now_ms.saturating_add(millis(WORKLOAD_CERTIFICATE)),
             )?;
             let name = &mut leaf.distinguished_name;
             name.push(DnType::OrganizationName, workload.cluster.to_string());
@@ -411,17 +338,9 @@ mod authority {
                 Party::Ingress(node) => node.to_string(),
             };
             name.push(DnType::CommonName, id);
-            leaf.subject_alt_names
-                .push(SanType::URI(workload.to_string().try_into()?));
-            leaf.extended_key_usages = vec![
-                ExtendedKeyUsagePurpose::ClientAuth,
-                ExtendedKeyUsagePurpose::ServerAuth,
-            ];
-            leaf.is_ca = IsCa::ExplicitNoCa;
-            leaf.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-            leaf.use_authority_key_identifier_extension = true;
-            let public = SubjectPublicKeyInfo::from_der(key.spki_der())?;
-            Ok(leaf.signed_by(&public, &self.issuer)?.der().to_vec())
+            leaf.subject_alt_names = vec![SanType::URI(workload.to_string().try_into()?)];
+            leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+            sign_leaf(leaf, key, &self.issuer)
         }
     }
 }

@@ -1,6 +1,5 @@
 //! What a joiner must not lose between two tries: its key and the request's id, with what it asked for.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -8,11 +7,11 @@ use bulkhead_proto::wire::JoinRequest;
 use bulkhead_proto::{RequestId, Role};
 use prost::Message;
 use sha2::{Digest as _, Sha256};
-use zeroize::{Zeroize as _, Zeroizing};
+use zeroize::{ZeroizeOnDrop, Zeroizing};
 
-use super::{Enrolment, JoinError};
+use super::Enrolment;
 use crate::Key;
-use crate::seam::{Entropy as _, SystemEntropy};
+use crate::seam::{SystemEntropy, random};
 use crate::store;
 
 /// The key and the request id of the last join, for the next one that asks for the same.
@@ -26,38 +25,29 @@ pub struct Attempts {
     pending: Option<JoinRequest>,
 }
 
-#[derive(Debug)]
-struct Attempt {
+/// As whom a joiner asks.
+#[derive(Debug, Clone)]
+pub(super) struct Attempt {
     /// The digest of what was asked for.
     wish: [u8; 32],
-    key: Key,
-    request_id: RequestId,
+    pub(super) key: Key,
+    pub(super) request_id: RequestId,
 }
 
 impl Attempts {
     /// Those of a program of this role, which keeps a wait for approval in this file, for its owner alone. A file that
     /// an earlier life left is gone on with ([`Attempts::pending`]); one that cannot be read counts as none.
     pub fn kept(file: &Path, role: Role) -> Self {
-        let mut attempts = Self {
+        let found = read(file, role).unwrap_or_else(|reason| {
+            tracing::warn!(file = %file.display(), reason, "an earlier wait for approval is lost");
+            None
+        });
+        let (pending, attempt) = found.unzip();
+        Self {
+            last: Mutex::new(attempt),
             file: Some(file.to_owned()),
-            ..Self::default()
-        };
-        match read(file) {
-            Ok(Some((pending, key, request_id))) => {
-                let attempt = Attempt {
-                    wish: wish(role, &pending),
-                    key,
-                    request_id,
-                };
-                attempts.last = Mutex::new(Some(attempt));
-                attempts.pending = Some(pending);
-            }
-            Ok(None) => {}
-            Err(reason) => {
-                tracing::warn!(file = %file.display(), reason, "an earlier wait for approval is lost")
-            }
+            pending,
         }
-        attempts
     }
 
     /// What an earlier life of this program waited for, until that ended one way or the other.
@@ -65,16 +55,14 @@ impl Attempts {
         self.last().as_ref().and(self.pending.clone())
     }
 
-    /// The key and request id for this wish: those of the last call where it was the same, else new ones.
-    pub(super) fn of(&self, request: &Enrolment) -> Result<(Key, RequestId), JoinError> {
+    /// The attempt of the last call where that asked for the same, else a new one; none where the system gives no random bytes.
+    pub(super) fn of(&self, request: &Enrolment) -> Option<Attempt> {
         let wish = wish(request.role, &order(request));
         let mut last = self.last();
-        let attempt = match last.take().filter(|attempt| attempt.wish == wish) {
-            Some(attempt) => attempt,
-            None => Attempt::new(wish)?,
-        };
-        let key = attempt.key.clone();
-        Ok((key, last.insert(attempt).request_id))
+        if last.as_ref().is_none_or(|attempt| attempt.wish != wish) {
+            *last = Attempt::new(wish);
+        }
+        last.clone()
     }
 
     /// Puts the last attempt on disk, since it may be waited for longer than this program lives.
@@ -112,17 +100,11 @@ impl Attempts {
 }
 
 impl Attempt {
-    fn new(wish: [u8; 32]) -> Result<Self, JoinError> {
-        let key = Key::generate().map_err(|_| JoinError::Entropy)?;
-        let mut request_id = [0; 16];
-        SystemEntropy
-            .fill(&mut request_id)
-            .map_err(|_| JoinError::Entropy)?;
-        let request_id = RequestId::from_bytes(request_id);
-        Ok(Self {
+    fn new(wish: [u8; 32]) -> Option<Self> {
+        Some(Self {
             wish,
-            key,
-            request_id,
+            key: Key::generate().ok()?,
+            request_id: RequestId::from_bytes(random(&SystemEntropy).ok()?),
         })
     }
 }
@@ -141,22 +123,19 @@ fn order(request: &Enrolment) -> JoinRequest {
 /// The digest of all that the node's record is made from.
 fn wish(role: Role, order: &JoinRequest) -> [u8; 32] {
     let mut digest = Sha256::new();
-    for part in [
-        order.ticket.trim(),
-        &role.to_string(),
-        &order.advertise,
-        &order.name,
-    ] {
-        digest.update(u64::try_from(part.len()).unwrap_or(u64::MAX).to_be_bytes());
+    let role = role.as_str();
+    for part in [order.ticket.trim(), role, &order.advertise, &order.name] {
+        digest.update((part.len() as u64).to_be_bytes());
         digest.update(part);
     }
     digest.finalize().into()
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message, ZeroizeOnDrop)]
 #[prost(skip_debug)]
 struct Kept {
     #[prost(message, optional, tag = "1")]
+    #[zeroize(skip)]
     order: Option<JoinRequest>,
     #[prost(bytes = "vec", tag = "2")]
     key: Vec<u8>,
@@ -164,28 +143,20 @@ struct Kept {
     request_id: Vec<u8>,
 }
 
-impl Drop for Kept {
-    fn drop(&mut self) {
-        self.key.zeroize();
-    }
-}
-
-impl fmt::Debug for Kept {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Kept(…)")
-    }
-}
-
-fn read(file: &Path) -> Result<Option<(JoinRequest, Key, RequestId)>, &'static str> {
+fn read(file: &Path, role: Role) -> Result<Option<(JoinRequest, Attempt)>, &'static str> {
     let bytes = match store::read(file) {
         Ok(bytes) => bytes,
         Err(store::StoreError::Missing(_)) => return Ok(None),
         Err(_) => return Err("the file cannot be read, or others can"),
     };
     let mut kept = Kept::decode(bytes.as_slice()).map_err(|_| "the file is damaged")?;
-    let key = Key::from_pkcs8(&kept.key).map_err(|_| "its key is none")?;
-    let request_id =
-        RequestId::try_from(kept.request_id.as_slice()).map_err(|_| "its request id is malformed")?;
     let order = kept.order.take().ok_or("it says nothing of the join")?;
-    Ok(Some((order, key, request_id)))
+    let attempt = Attempt {
+        wish: wish(role, &order),
+        key: Key::from_pkcs8(&kept.key).map_err(|_| "its key is none")?,
+        request_id: kept.request_id[..]
+            .try_into()
+            .map_err(|_| "its request id is malformed")?,
+    };
+    Ok(Some((order, attempt)))
 }

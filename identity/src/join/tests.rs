@@ -1,5 +1,6 @@
 use std::sync::{Arc, Mutex};
 
+use bulkhead_proto::CODE_KEY;
 use bulkhead_proto::wire::enrolment_server::{Enrolment as Service, EnrolmentServer};
 use bulkhead_proto::wire::{GetRootRequest, GetRootResponse};
 use tokio::net::TcpListener;

@@ -12,7 +12,8 @@ use rustix::fs::{CWD, FileType, Mode, OFlags, fstat, openat};
 use rustix::io::Errno;
 use tokio::net::UnixStream;
 
-use super::{greet, greeting, named};
+use super::{SERVING, greet, greeting, named};
+use crate::net::Stream;
 use crate::process::Program;
 
 /// A local socket at which the program that is meant cannot be spoken to.
@@ -93,14 +94,11 @@ impl Refused {
 }
 
 /// Connects to the program that serves this very socket.
-pub(super) async fn dial(path: &Path) -> Result<UnixStream, DialError> {
-    connect(path).await.map_err(|why| DialError {
-        path: path.to_owned(),
-        why,
-    })
-}
-
-async fn connect(path: &Path) -> Result<UnixStream, Refused> {
+pub(super) async fn dial(path: &Path) -> Result<Stream, Refused> {
+    #[cfg(feature = "simulated")]
+    if let Some(world) = crate::simulated::world() {
+        return Ok(world.connect_local(path)?);
+    }
     let wanted = named(path).ok_or(Refused::Unnamed)?;
     let (socket, owner) = find(path)?;
     // By its descriptor: what is put in its place meanwhile is not connected to.
@@ -111,11 +109,8 @@ async fn connect(path: &Path) -> Result<UnixStream, Refused> {
         return Err(Refused::Stranger { uid, owner });
     }
     let answered = greet(&mut stream, wanted).await?;
-    match [Program::Manager, Program::Worker]
-        .into_iter()
-        .find(|it| *greeting(*it) == answered)
-    {
-        Some(answered) if answered == wanted => Ok(stream),
+    match SERVING.into_iter().find(|it| *greeting(*it) == answered) {
+        Some(answered) if answered == wanted => Ok(Box::new(stream)),
         Some(answered) => Err(Refused::Other { wanted, answered }),
         None => Err(Refused::Unknown(wanted)),
     }
@@ -124,10 +119,7 @@ async fn connect(path: &Path) -> Result<UnixStream, Refused> {
 /// The socket at a path, and the owner of its folder. The last part of the path is not followed if it is a link.
 fn find(path: &Path) -> Result<(OwnedFd, u32), Refused> {
     let name = path.file_name().ok_or(Refused::NoSocket("a folder"))?;
-    let folder = match path.parent() {
-        Some(folder) if !folder.as_os_str().is_empty() => folder,
-        _ => Path::new("."),
-    };
+    let folder = crate::store::folder(path).ok_or(Refused::NoSocket("a folder"))?;
     let missing = |error| match error {
         Errno::NOENT => Refused::Missing,
         other => Refused::Io(other.into()),

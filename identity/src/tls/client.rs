@@ -11,16 +11,15 @@ use bulkhead_proto::wire::{GetRootRequest, GetRootResponse};
 use bulkhead_proto::{ClusterId, NodeId};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
-use rustls::client::Resumption;
-use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
-use rustls::sign::SingleCertAndKey;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
 use super::server::as_tls;
-use super::{ALPN_ENROL, ALPN_H2, ALPN_KNOWN, client_builder, presented};
+use super::{ALPN_ENROL, ALPN_H2, ALPN_KNOWN, finish_client, presented, verifying_servers};
 use crate::bundle::{ROOTS, VerifyError};
+use crate::certificate::{CERTIFICATE_BYTES, manager_name};
 use crate::dial::{self, DialError};
 use crate::net::Stream;
 use crate::succession::lineage;
@@ -84,10 +83,9 @@ fn lazy(
 fn endpoint(address: &str) -> Result<Endpoint, DialError> {
     let (host, port) = dial::split(address)?;
     // The authority is only a header; whom we talk to is decided by certificate.
-    let uri = if host.contains(':') {
-        format!("http://[{host}]:{port}")
-    } else {
-        format!("http://{host}:{port}")
+    let uri = match host.contains(':') {
+        true => format!("http://[{host}]:{port}"),
+        false => format!("http://{host}:{port}"),
     };
     let endpoint =
         Endpoint::from_shared(uri).map_err(|_| DialError::Address(address.chars().take(64).collect()))?;
@@ -104,66 +102,63 @@ pub(crate) async fn open(
     config: Arc<ClientConfig>,
     cluster: ClusterId,
 ) -> Result<TlsStream<Stream>, DialError> {
-    let found = dial::resolve(address).await?;
-    let stream = dial::connect(address, &found).await?;
-    dial::secure(address, stream, config, dial::server_name(cluster)).await
+    let stream = dial::reach(address).await?;
+    secure(address, stream, config, manager_name(cluster)).await
+}
+
+/// Shakes hands; whoever answers must speak HTTP/2.
+async fn secure(
+    address: &str,
+    stream: Stream,
+    config: Arc<ClientConfig>,
+    name: String,
+) -> Result<TlsStream<Stream>, DialError> {
+    let name = ServerName::try_from(name).expect("a manager's name is a DNS name");
+    let stream = dial::within(HANDSHAKE, TlsConnector::from(config).connect(name, stream)).await;
+    let stream = stream.and_then(|stream| match stream.get_ref().1.alpn_protocol() {
+        Some(_) => Ok(stream),
+        None => Err(io::Error::other("it did not choose HTTP/2")),
+    });
+    stream.map_err(|error| DialError::tls(address, error))
 }
 
 /// A channel over one connection that stands already.
 pub(crate) async fn over(address: &str, stream: TlsStream<Stream>) -> Result<Channel, DialError> {
     let mut once = Some(stream);
     let connector = tower::service_fn(move |_| {
-        let stream = once
-            .take()
-            .ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected));
-        async move { stream.map(TokioIo::new) }
+        let stream = once.take().map(TokioIo::new);
+        async move { stream.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)) }
     });
     let channel = endpoint(address)?.connect_with_connector(connector).await;
-    channel.map_err(|error| DialError::Tls {
-        address: address.to_owned(),
-        source: io::Error::other(error),
-    })
+    channel.map_err(|error| DialError::tls(address, io::Error::other(error)))
 }
 
 /// Asks the manager at `host:port` for its roots, over a connection that proves nothing yet, and keeps the one that
-/// the ticket names. Of the ticket nothing is said. With the bundle come the cluster and the manager's clock, in
+/// the ticket names. Of the ticket nothing is said. With the bundle comes the manager's clock, in
 /// milliseconds since 1970.
 ///
 /// # Errors
 /// Where there is no connection, or none of the roots is the ticket's.
-pub async fn fetch_roots(address: &str, ticket: &Ticket) -> Result<(Bundle, ClusterId, i64), DialError> {
-    let found = dial::resolve(address).await?;
-    let stream = dial::connect(address, &found).await?;
-    fetch_roots_over(address, stream, ticket).await
-}
-
-/// [`fetch_roots`] over a TCP connection that stands already.
-pub(crate) async fn fetch_roots_over(
+pub(crate) async fn fetch_roots(
     address: &str,
     stream: Stream,
     ticket: &Ticket,
-) -> Result<(Bundle, ClusterId, i64), DialError> {
+) -> Result<(Bundle, i64), DialError> {
     let answer = ask_root(address, stream).await?;
-    let wrong = || DialError::WrongRoot {
-        address: address.to_owned(),
-    };
-    let named = answer
-        .roots
-        .into_iter()
-        .take(ROOTS)
-        .find(|root| ticket.names_root(root));
-    // Nothing proves the answer; it only chooses between two ways to say no.
-    let mut former = answer.former.iter().take(FORMER_ROOTS);
-    let named = named.ok_or_else(|| match former.any(|root| ticket.names_root(root)) {
-        true => DialError::FormerRoot {
-            address: address.to_owned(),
+    let address = address.to_owned();
+    let is_named = |root: &&Vec<u8>| ticket.names_root(root);
+    match answer.roots.iter().take(ROOTS).find(is_named) {
+        // Who made the ticket made this root: that it is no root at all means a broken ticket, not a broken answer.
+        Some(named) => match Bundle::from_ders(vec![named.clone()]) {
+            Ok(bundle) => Ok((bundle, answer.now)),
+            Err(_) => Err(DialError::WrongRoot { address }),
         },
-        false => wrong(),
-    })?;
-    // Who made the ticket made this root: that it is no root at all means a broken ticket, not a broken answer.
-    let bundle = Bundle::from_ders(vec![named]).map_err(|_| wrong())?;
-    let cluster = bundle.cluster();
-    Ok((bundle, cluster, answer.now))
+        // Nothing proves the answer; it only chooses between two ways to say no.
+        None => Err(match answer.former.iter().take(FORMER_ROOTS).find(is_named) {
+            Some(_) => DialError::FormerRoot { address },
+            None => DialError::WrongRoot { address },
+        }),
+    }
 }
 
 /// The clock of whoever answers at `host:port`, in milliseconds since 1970. Nothing proves it: it is for a person who looks
@@ -172,15 +167,16 @@ pub(crate) async fn fetch_roots_over(
 /// # Errors
 /// Where there is no connection, or no manager answers.
 pub async fn ask_clock(address: &str) -> Result<i64, DialError> {
-    let found = dial::resolve(address).await?;
-    let stream = dial::connect(address, &found).await?;
-    Ok(ask_root(address, stream).await?.now)
+    Ok(ask_root(address, dial::reach(address).await?).await?.now)
 }
 
-/// The first question, over a connection that proves nothing.
+/// The first question, over a connection that proves nothing. Nothing that must stay secret may go over it.
 async fn ask_root(address: &str, stream: Stream) -> Result<GetRootResponse, DialError> {
-    let name = ServerName::try_from("manager.unknown").expect("a DNS name");
-    let stream = dial::secure(address, stream, Arc::new(unverified_config()), name).await?;
+    // Any certificate is accepted: the answer is checked against the ticket's digest.
+    let unverified_before_root_digest = verifying_servers(Box::new(|_, _, _| Ok(())));
+    let mut config = finish_client(unverified_before_root_digest, None, ALPN_ENROL);
+    config.enable_sni = false;
+    let stream = secure(address, stream, Arc::new(config), "manager.unknown".into()).await?;
     let mut client =
         EnrolmentClient::new(over(address, stream).await?).max_decoding_message_size(ROOTS_BYTES);
     let mut request = tonic::Request::new(GetRootRequest {});
@@ -196,7 +192,7 @@ async fn ask_root(address: &str, stream: Stream) -> Result<GetRootResponse, Dial
 }
 
 /// An answer with as many roots as a bundle has, with those that were rotated away, and a little.
-const ROOTS_BYTES: usize = (ROOTS + FORMER_ROOTS) * crate::certificate::CERTIFICATE_BYTES + 1024;
+const ROOTS_BYTES: usize = (ROOTS + FORMER_ROOTS) * CERTIFICATE_BYTES + 1024;
 const _: () = assert!(ROOTS_BYTES < MESSAGE_BYTES);
 
 /// What a node calls with; without credentials, what a joiner calls with that has the bundle alone.
@@ -207,102 +203,34 @@ pub(crate) fn client_config(own: Option<&Credentials>, bundle: &Bundle, expect: 
         (Expect::Known(_) | Expect::Manager(..), _) => ALPN_KNOWN,
     };
     let bundle = bundle.clone();
-    let config = client_builder()
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(ManagerVerifier { bundle, expect }));
-    let config = match own {
-        Some(own) => {
-            let presented = SingleCertAndKey::from(presented(own, protocol));
-            config.with_client_cert_resolver(Arc::new(presented))
-        }
-        None => config.with_no_client_auth(),
-    };
-    finish(config, protocol)
-}
-
-/// What a joiner asks for the roots with. Nothing that must stay secret may go over such a connection.
-fn unverified_config() -> ClientConfig {
-    let verifier = Arc::new(UnverifiedBeforeRootDigest);
-    let config = client_builder()
-        .dangerous()
-        .with_custom_certificate_verifier(verifier)
-        .with_no_client_auth();
-    finish(config, ALPN_ENROL)
-}
-
-fn finish(mut config: ClientConfig, protocol: &[u8]) -> ClientConfig {
-    config.alpn_protocols = vec![protocol.to_vec()];
-    config.resumption = Resumption::disabled();
+    let builder = verifying_servers(Box::new(move |leaf, intermediates, now| {
+        expect.verify(&bundle, leaf, intermediates, now).map_err(as_tls)
+    }));
+    let mut config = finish_client(builder, own.map(|own| presented(own, protocol)), protocol);
     config.enable_sni = false; // it would say the cluster's id in clear, and every listener has one certificate
     config
 }
 
-/// Accepts a manager of the cluster.
-#[derive(Debug)]
-struct ManagerVerifier {
-    bundle: Bundle,
-    expect: Expect,
-}
-
-impl ManagerVerifier {
+impl Expect {
+    /// Whether a server's certificates prove a manager that is expected.
     fn verify(
         &self,
+        bundle: &Bundle,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), VerifyError> {
-        let (certificate, known) = match &self.expect {
-            Expect::AnyManager => return self.bundle.verify_manager(leaf, intermediates, now).map(drop),
-            Expect::Known(known) => (self.bundle.verify_manager(leaf, intermediates, now)?, known),
-            Expect::Manager(wanted, known) => {
-                let certificate = self.bundle.verify_member(leaf, intermediates, now)?;
-                let (wanted, got) = (*wanted, certificate.subject().node);
-                if wanted != got {
-                    return Err(VerifyError::WrongManager { wanted, got });
-                }
-                (certificate, known)
-            }
+        let (certificate, known) = match self {
+            Expect::AnyManager => return bundle.verify_manager(leaf, intermediates, now).map(drop),
+            Expect::Known(known) => (bundle.verify_manager(leaf, intermediates, now)?, known),
+            Expect::Manager(_, known) => (bundle.verify_member(leaf, intermediates, now)?, known),
         };
-        let (node, key) = (certificate.subject().node, certificate.key_id());
-        // The notes are read only where the key alone is not known: nearly never.
-        match known.knows(node, &[key]) || known.knows(node, &lineage(key, intermediates)) {
-            true => Ok(()),
-            false => Err(VerifyError::UnknownManager(node)),
+        let (got, key) = (certificate.subject().node, certificate.key_id());
+        match *self {
+            Expect::Manager(wanted, _) if wanted != got => Err(VerifyError::WrongManager { wanted, got }),
+            // The notes are read only where the key alone is not known: nearly never.
+            _ if known.knows(got, &[key]) || known.knows(got, &lineage(key, intermediates)) => Ok(()),
+            _ => Err(VerifyError::UnknownManager(got)),
         }
     }
-}
-
-impl ServerCertVerifier for ManagerVerifier {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>, // the bundle checks its own cluster's name
-        _ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        self.verify(leaf, intermediates, now).map_err(as_tls)?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    crate::tls::signatures!();
-}
-
-/// Accepts any certificate, for the one question whose answer is checked against the ticket's digest.
-#[derive(Debug)]
-struct UnverifiedBeforeRootDigest;
-
-impl ServerCertVerifier for UnverifiedBeforeRootDigest {
-    fn verify_server_cert(
-        &self,
-        _leaf: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
-        _ocsp: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    crate::tls::signatures!();
 }

@@ -8,26 +8,30 @@ mod room;
 mod server;
 #[cfg(test)]
 mod tests;
+mod verifier;
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use rustls::client::{Resumption, WantsClientCert};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::{self, cipher_suite, kx_group};
-use rustls::sign::CertifiedKey;
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, ResolvesServerCert};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::time_provider::TimeProvider;
 use rustls::version::TLS13;
-use rustls::{ClientConfig, ServerConfig};
+use rustls::{ClientConfig, ConfigBuilder, ServerConfig, WantsVerifier};
 use rustls_pki_types::{CertificateDer, UnixTime};
 
 use crate::Credentials;
 use crate::seam::{Clock as _, SystemClock};
 
-pub use client::{Expect, ask_clock, bundle_channel, channel, fetch_roots};
-pub(crate) use client::{client_config, fetch_roots_over, open, over};
-pub(crate) use server::signatures;
+pub use client::{Expect, ask_clock, bundle_channel, channel};
+pub(crate) use client::{client_config, fetch_roots, open, over};
+pub(crate) use server::server_config;
 pub use server::{Incoming, TlsConnection, incoming};
-pub(crate) use server::{SCHEMES, server_config, verify_signature};
+pub(crate) use verifier::verifying_servers;
 
 /// The application protocol of ordinary connections (RFC 7301): HTTP/2.
 pub const ALPN_H2: &[u8] = b"h2";
@@ -67,16 +71,46 @@ impl TimeProvider for Now {
     }
 }
 
-pub(crate) fn server_builder() -> rustls::ConfigBuilder<ServerConfig, rustls::WantsVerifier> {
+pub(crate) fn server_builder() -> ConfigBuilder<ServerConfig, WantsVerifier> {
     ServerConfig::builder_with_details(provider(), Arc::new(Now))
         .with_protocol_versions(&[&TLS13])
         .expect("ring has cipher suites of TLS 1.3")
 }
 
-pub(crate) fn client_builder() -> rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier> {
+pub(crate) fn client_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
     ClientConfig::builder_with_details(provider(), Arc::new(Now))
         .with_protocol_versions(&[&TLS13])
         .expect("ring has cipher suites of TLS 1.3")
+}
+
+/// A client that offers one protocol, shows the certificate `own` if it has one, and resumes no session.
+pub(crate) fn finish_client(
+    builder: ConfigBuilder<ClientConfig, WantsClientCert>,
+    own: Option<Arc<CertifiedKey>>,
+    protocol: &[u8],
+) -> ClientConfig {
+    let mut config = match own {
+        Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
+        None => builder.with_no_client_auth(),
+    };
+    config.alpn_protocols = vec![protocol.to_vec()];
+    config.resumption = Resumption::disabled();
+    config
+}
+
+/// A server of these protocols that resumes no session and takes no early data.
+pub(crate) fn finish_server(
+    clients: Arc<dyn ClientCertVerifier>,
+    own: Arc<dyn ResolvesServerCert>,
+    protocols: &[&[u8]],
+) -> ServerConfig {
+    let builder = server_builder().with_client_cert_verifier(clients);
+    let mut config = builder.with_cert_resolver(own);
+    config.alpn_protocols = protocols.iter().map(|it| it.to_vec()).collect();
+    config.send_tls13_tickets = 0;
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.max_early_data_size = 0;
+    config
 }
 
 /// The key with the certificates that `protocol` shows.

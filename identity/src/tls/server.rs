@@ -6,30 +6,26 @@ use std::sync::Arc;
 
 use bulkhead_proto::limits::HANDSHAKE;
 use futures::stream::BoxStream;
-use rustls::client::danger::HandshakeSignatureValid;
-use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
+use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, OtherError, ServerConfig, SignatureScheme,
-};
-use rustls_pki_types::{CertificateDer, UnixTime};
+use rustls::{CertificateError, OtherError, ServerConfig};
 use tokio::task::JoinSet;
 use tokio::time::{Duration, Interval, MissedTickBehavior, interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::room::{Budgets, Guest, Room};
-use super::{ALPN_ENROL, ALPN_H2, ALPN_KNOWN, presented, provider, server_builder};
+use super::verifier::Verifier;
+use super::{ALPN_ENROL, ALPN_H2, ALPN_KNOWN, finish_server, presented};
 use crate::bundle::VerifyError;
-use crate::net::{Listener, Seat, Stream as NetStream};
+use crate::net::{Listener, Seat, Seated, Stream};
 use crate::peer::Connection;
 use crate::seam::Clock;
 use crate::succession::lineage;
-use crate::{Bundle, Certificate, ConnectInfo, Credentials, Identity, Peer, process};
+use crate::{Certificate, ConnectInfo, Credentials, Identity, Peer, process};
 
 /// A connection whose handshake is done.
-pub type TlsConnection = Connection<TlsStream<NetStream>>;
+pub type TlsConnection = Connection<TlsStream<Stream>>;
 
 /// Strangers are looked after this often.
 const LOOK: Duration = Duration::from_secs(1);
@@ -104,7 +100,7 @@ impl Door {
                     }
                 }
                 _ = self.looks.tick() => self.room.look(&self.listed, self.clock.monotonic()),
-                accepted = self.listener.accept() => match accepted {
+                accepted = self.listener.0.accept() => match accepted {
                     Ok((stream, address)) => self.begin(stream, address),
                     Err(error) if is_of_one_connection(&error) => {}
                     Err(error) => {
@@ -117,13 +113,16 @@ impl Door {
         }
     }
 
-    fn begin(&mut self, stream: NetStream, address: SocketAddr) {
+    fn begin(&mut self, stream: Stream, address: SocketAddr) {
         let (seat, now) = (Arc::new(Seat::default()), self.clock.monotonic());
         let gone = self.room.begin(Guest::new(seat.clone(), address.ip(), now), now);
         told(gone, "handshakes");
-        let stream = stream.seated(seat.clone());
+        let stream = Box::new(Seated {
+            stream,
+            seat: seat.clone(),
+        });
         let config = self.identity.server_config();
-        let opened_ms = i64::try_from(self.clock.wall_millis()).unwrap_or(i64::MAX);
+        let opened_ms = self.clock.now_ms();
         self.handshakes.spawn(async move {
             match timeout(HANDSHAKE, accept(stream, address, opened_ms, config)).await {
                 Ok(Ok(connection)) => Some((connection, seat)),
@@ -140,15 +139,13 @@ impl Door {
     }
 
     fn admit(&mut self, connection: &TlsConnection, seat: &Arc<Seat>) {
-        let certificate = match connection.peer() {
+        let certificate = match &connection.info.peer {
             Peer::Node(certificate) => Some(certificate.clone()),
             Peer::Anonymous | Peer::Local { .. } => None,
         };
         let now = self.clock.monotonic();
-        told(
-            self.room.admit(seat, certificate, &self.listed, now),
-            "connections",
-        );
+        let gone = self.room.admit(seat, certificate, &self.listed, now);
+        told(gone, "connections");
     }
 }
 
@@ -172,7 +169,7 @@ fn is_of_one_connection(error: &io::Error) -> bool {
 }
 
 async fn accept(
-    stream: NetStream,
+    stream: Stream,
     address: SocketAddr,
     opened_ms: i64,
     config: Arc<ServerConfig>,
@@ -180,20 +177,16 @@ async fn accept(
     let stream = TlsAcceptor::from(config).accept(stream).await?;
     let session = stream.get_ref().1;
     if session.alpn_protocol().is_none() {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "it did not offer HTTP/2",
-        ));
+        return Err(io::Error::other("it did not offer HTTP/2"));
     }
-    let shown = session.peer_certificates().unwrap_or_default();
-    let peer = match shown.first() {
-        None => Peer::Anonymous,
-        // The verifier checked it; this only reads it once more.
-        Some(leaf) => Peer::Node(Arc::new(Certificate::from_der(leaf).map_err(io::Error::other)?)),
-    };
-    let keys = match &peer {
-        Peer::Node(certificate) => lineage(certificate.key_id(), &shown[1..]),
-        Peer::Anonymous | Peer::Local { .. } => Vec::new(),
+    let (peer, keys) = match session.peer_certificates().unwrap_or_default() {
+        [] => (Peer::Anonymous, Vec::new()),
+        [leaf, rest @ ..] => {
+            // The verifier checked it; this only reads it once more.
+            let certificate = Certificate::from_der(leaf).map_err(io::Error::other)?;
+            let keys = lineage(certificate.key_id(), rest);
+            (Peer::Node(Arc::new(certificate)), keys)
+        }
     };
     let info = ConnectInfo {
         peer,
@@ -201,24 +194,23 @@ async fn accept(
         address: Some(address),
         opened_ms,
     };
-    Ok(Connection::new(stream, info))
+    Ok(Connection { stream, info })
 }
 
-/// What a manager serves with.
+/// What a manager serves with. It accepts no certificate, or one of a node of this cluster.
 pub(crate) fn server_config(credentials: &Credentials) -> ServerConfig {
-    let verifier = Arc::new(NodeVerifier(credentials.bundle.clone()));
-    let mut config = server_builder()
-        .with_client_cert_verifier(verifier)
-        .with_cert_resolver(Arc::new(Presented {
-            ordinary: presented(credentials, ALPN_H2),
-            enrol: presented(credentials, ALPN_ENROL),
-            known: presented(credentials, ALPN_KNOWN),
-        }));
-    config.alpn_protocols = vec![ALPN_H2.to_vec(), ALPN_ENROL.to_vec(), ALPN_KNOWN.to_vec()];
-    config.send_tls13_tickets = 0;
-    config.session_storage = Arc::new(NoServerSessionStorage {});
-    config.max_early_data_size = 0;
-    config
+    let bundle = credentials.bundle.clone();
+    let clients = Verifier(Box::new(move |leaf, intermediates, now| {
+        let verified = bundle.verify_client(leaf, intermediates, now);
+        verified.map(drop).map_err(as_tls)
+    }));
+    let own = Presented {
+        ordinary: presented(credentials, ALPN_H2),
+        enrol: presented(credentials, ALPN_ENROL),
+        known: presented(credentials, ALPN_KNOWN),
+    };
+    let protocols = [ALPN_H2, ALPN_ENROL, ALPN_KNOWN];
+    finish_server(Arc::new(clients), Arc::new(own), &protocols)
 }
 
 /// Shows the certificate as the protocol has it.
@@ -240,76 +232,6 @@ impl ResolvesServerCert for Presented {
         };
         Some(shown.clone())
     }
-}
-
-/// Accepts no certificate, or one of a node of this cluster.
-#[derive(Debug)]
-struct NodeVerifier(Bundle);
-
-impl ClientCertVerifier for NodeVerifier {
-    fn client_auth_mandatory(&self) -> bool {
-        false
-    }
-
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[] // who has a certificate of ours knows it; others need not learn our roots' names
-    }
-
-    fn verify_client_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<ClientCertVerified, rustls::Error> {
-        self.0.verify_client(leaf, intermediates, now).map_err(as_tls)?;
-        Ok(ClientCertVerified::assertion())
-    }
-
-    crate::tls::signatures!();
-}
-
-/// How every verifier of ours judges signatures of handshakes, which are those of TLS 1.3.
-macro_rules! signatures {
-    () => {
-        fn verify_tls12_signature(
-            &self,
-            _message: &[u8],
-            _leaf: &rustls::pki_types::CertificateDer<'_>,
-            _signature: &rustls::DigitallySignedStruct,
-        ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-            Err(rustls::PeerIncompatible::Tls12NotOffered.into())
-        }
-
-        fn verify_tls13_signature(
-            &self,
-            message: &[u8],
-            leaf: &rustls::pki_types::CertificateDer<'_>,
-            signature: &rustls::DigitallySignedStruct,
-        ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-            $crate::tls::verify_signature(message, leaf, signature)
-        }
-
-        fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-            $crate::tls::SCHEMES.to_vec()
-        }
-    };
-}
-pub(crate) use signatures;
-
-/// The one signature scheme of a handshake: it also binds the curve (RFC 8446 §4.2.3).
-pub(crate) const SCHEMES: [SignatureScheme; 1] = [SignatureScheme::ECDSA_NISTP256_SHA256];
-
-pub(crate) fn verify_signature(
-    message: &[u8],
-    leaf: &CertificateDer<'_>,
-    signature: &DigitallySignedStruct,
-) -> Result<HandshakeSignatureValid, rustls::Error> {
-    rustls::crypto::verify_tls13_signature(
-        message,
-        leaf,
-        signature,
-        &provider().signature_verification_algorithms,
-    )
 }
 
 /// The alert that the other end gets says little; the reason stays in the local log.

@@ -301,17 +301,17 @@ async fn the_ticket_decides_which_root_is_believed() {
     let (ours, other) = (authority(), authority());
     let server = serve(&ours, credentials(&ours, Role::Manager, 1)).await;
     let ticket = |root: &Authority| Ticket::new(root.root_der(), TicketSecret::new(Zeroizing::new([9; 16])));
-    let (found, cluster, now) = fetch_roots(&server.address, &ticket(&ours))
-        .await
-        .expect("the root");
+    let fetch = async |ticket: Ticket| {
+        let stream = crate::dial::reach(&server.address).await?;
+        fetch_roots(&server.address, stream, &ticket).await
+    };
+    let (found, now) = fetch(ticket(&ours)).await.expect("the root");
     assert_eq!(
-        (found.ders(), cluster, now),
+        (found.ders(), found.cluster(), now),
         (vec![ours.root_der().to_vec()], CLUSTER, 12_345)
     );
 
-    let refused = fetch_roots(&server.address, &ticket(&other))
-        .await
-        .expect_err("another root");
+    let refused = fetch(ticket(&other)).await.expect_err("another root");
     assert!(matches!(refused, DialError::WrongRoot { .. }), "{refused}");
     assert!(server.recorder.secrets.lock().expect("secrets").is_empty());
 }
