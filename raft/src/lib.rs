@@ -19,11 +19,18 @@ pub mod store;
 pub mod transport;
 mod type_config;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 pub use replica::{
     Fatal, Leadership, Members, MembershipError, Parts, ProposeError, Raft, ReadError, Reconciled, Replica,
-    ResealError, StartError, Timing,
+    StartError, Timing,
 };
 pub use state_machine::{Builder, Snapshot, SnapshotMeta, StateMachine};
 pub use type_config::{
     Answer, Command, Entry, LogId, Member, Membership, StoredMembership, TypeConfig, Vote, log_id,
 };
+
+/// Takes a lock, also one whose holder panicked: one panic must not cause others in those who read or clean up.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -4,13 +4,13 @@
 //! configuration that a crash left behind is flattened before anything else. Standing still is always an answer: a desired
 //! voter that is no learner yet, or lags, is waited for by asking again later, never by blocking.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use crate::Membership;
+use crate::Members;
 use bulkhead_proto::planted::{Bug, planted};
 
 /// Entries that a learner may lack when it becomes a voter. Replication closes that many within one round trip.
-pub(crate) const CAUGHT_UP: u64 = 64;
+const CAUGHT_UP: u64 = 64;
 
 /// One step of membership.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,24 +23,14 @@ pub(crate) enum Step {
     Remove(u64),
 }
 
-/// What the next step depends on.
-#[derive(Debug)]
-pub(crate) struct Facts<'a> {
-    pub(crate) membership: &'a Membership,
-    /// The last entry that each member is known to have, as the leader knows it.
-    pub(crate) matched: &'a BTreeMap<u64, Option<u64>>,
-    pub(crate) last_log: Option<u64>,
-    pub(crate) leader: u64,
-}
-
 /// The next step, or none: all is as desired, or must be waited for.
-pub(crate) fn next_step(facts: &Facts<'_>, desired: &BTreeSet<u64>) -> Option<Step> {
-    let [voters] = facts.membership.get_joint_config().as_slice() else {
+pub(crate) fn next_step(members: &Members, desired: &BTreeSet<u64>) -> Option<Step> {
+    if members.joint {
         return Some(Step::Flatten);
-    };
-    let promote = desired
-        .difference(voters)
-        .find(|id| facts.membership.get_node(id).is_some() && caught_up(facts, **id));
+    }
+    let voters = &members.voters;
+    let is_ready = |id: &&u64| members.nodes.contains_key(id) && has_caught_up(members, **id);
+    let promote = desired.difference(voters).find(is_ready);
     let surplus = voters.difference(desired).next().is_some();
     if let Some(id) = promote
         && !(surplus && planted(Bug::RemovesBeforeAdding))
@@ -56,16 +46,15 @@ pub(crate) fn next_step(facts: &Facts<'_>, desired: &BTreeSet<u64>) -> Option<St
         return None;
     }
     // The leader goes last: it is the one that takes the steps.
-    let gone = || voters.difference(desired).copied();
-    gone()
-        .find(|id| *id != facts.leader)
-        .or_else(|| gone().next())
-        .map(Step::Remove)
+    let gone = voters.difference(desired).copied();
+    let next = gone.min_by_key(|id| Some(*id) == members.leader);
+    next.map(Step::Remove)
 }
 
-fn caught_up(facts: &Facts<'_>, id: u64) -> bool {
-    let matched = facts.matched.get(&id).copied().flatten();
-    matched.is_some_and(|matched| matched + CAUGHT_UP >= facts.last_log.unwrap_or(0))
+/// Whether a member has nearly all of the leader's log.
+pub(crate) fn has_caught_up(members: &Members, id: u64) -> bool {
+    let matched = members.matched.get(&id).copied().flatten();
+    matched.is_some_and(|matched| matched + CAUGHT_UP >= members.last_log.unwrap_or(0))
 }
 
 #[cfg(test)]
@@ -73,31 +62,30 @@ mod tests {
     use super::*;
     use crate::Member;
 
-    fn membership(configs: &[&[u64]], learners: &[u64]) -> Membership {
-        let configs: Vec<BTreeSet<u64>> = configs.iter().map(|ids| ids.iter().copied().collect()).collect();
-        let ids = configs.iter().flatten().chain(learners);
-        let nodes: BTreeMap<u64, Member> = ids
-            .map(|id| {
-                let node = bulkhead_proto::NodeId::from_bytes([0; 16]);
-                let address = format!("m{id}:1");
-                (*id, Member { node, address })
-            })
-            .collect();
-        Membership::new(configs, nodes).expect("every voter has a node")
+    /// As leader 1 sees them, whose log ends at entry 1,000.
+    fn members(configs: &[&[u64]], learners: &[(u64, Option<u64>)]) -> Members {
+        let voters: BTreeSet<u64> = configs.concat().into_iter().collect();
+        let ids = voters.iter().chain(learners.iter().map(|(id, _)| id));
+        let nodes = ids.map(|id| {
+            let node = bulkhead_proto::NodeId::from_bytes([0; 16]);
+            let address = format!("m{id}:1");
+            (*id, Member { node, address })
+        });
+        Members {
+            nodes: nodes.collect(),
+            voters,
+            joint: configs.len() > 1,
+            matched: learners.iter().copied().collect(),
+            last_log: Some(1_000),
+            leader: Some(1),
+            ..Members::default()
+        }
     }
 
     fn check(configs: &[&[u64]], learners: &[(u64, Option<u64>)], desired: &[u64], expected: Option<Step>) {
-        let ids: Vec<u64> = learners.iter().map(|(id, _)| *id).collect();
-        let membership = membership(configs, &ids);
-        let facts = Facts {
-            membership: &membership,
-            matched: &learners.iter().copied().collect(),
-            last_log: Some(1_000),
-            leader: 1,
-        };
         let desired_ids = desired.iter().copied().collect();
         assert_eq!(
-            next_step(&facts, &desired_ids),
+            next_step(&members(configs, learners), &desired_ids),
             expected,
             "{configs:?} {learners:?} -> {desired:?}"
         );
@@ -142,16 +130,10 @@ mod tests {
             let wanted: BTreeSet<u64> = desired.iter().copied().collect();
             let mut voters = BTreeSet::from([1, 2, 3]);
             for _ in 0..10 {
-                let learners: Vec<u64> = (1..=5).filter(|id| !voters.contains(id)).collect();
+                let learners = (1..=5).filter(|id| !voters.contains(id));
+                let learners: Vec<_> = learners.map(|id| (id, Some(1_000))).collect();
                 let ids: Vec<u64> = voters.iter().copied().collect();
-                let membership = membership(&[&ids], &learners);
-                let facts = Facts {
-                    membership: &membership,
-                    matched: &(1..=5).map(|id| (id, Some(1_000))).collect(),
-                    last_log: Some(1_000),
-                    leader: 1,
-                };
-                match next_step(&facts, &wanted) {
+                match next_step(&members(&[&ids], &learners), &wanted) {
                     Some(Step::Promote(id)) => assert!(voters.insert(id)),
                     Some(Step::Remove(id)) => assert!(voters.remove(&id)),
                     Some(Step::Flatten) => unreachable!("it is flat"),

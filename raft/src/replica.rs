@@ -8,7 +8,8 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bulkhead_proto::limits;
@@ -19,23 +20,23 @@ use openraft::errors::{ClientWriteError, Fatal as RaftFatal, LinearizableReadErr
 use openraft::network::{NetSnapshot, RaftNetworkFactory};
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ReadPolicy};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::log_store::LogStore;
-use crate::membership::{CAUGHT_UP, Facts, Step, next_step};
+use crate::membership::{Step, has_caught_up, next_step};
 use crate::runtime::watch::{Receiver, Sender};
 use crate::runtime::{Runtime, seeded};
+use crate::seam::random;
 use crate::state::{Compacted, Event, State};
 use crate::state_machine::{Keeper, StateMachine, View};
 use crate::transport::Witness;
-use crate::{Command, Member, Membership, TypeConfig};
+use crate::{Command, LogId, Member, TypeConfig, lock};
 use bulkhead_proto::planted::{Bug, planted};
 
 pub use leadership::Leadership;
 pub use parts::{Parts, StartError, Timing};
-pub use reseal::ResealError;
 
 /// Consensus itself, for the transport.
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -86,10 +87,7 @@ pub enum ProposeError {
 pub enum ReadError {
     /// Another manager leads.
     #[error("this manager does not lead")]
-    NotLeader {
-        /// Who does, if known.
-        leader: Option<u64>,
-    },
+    NotLeader,
     /// No quorum answered in time.
     #[error("no quorum of managers answered")]
     NoQuorum,
@@ -103,10 +101,7 @@ pub enum ReadError {
 pub enum MembershipError {
     /// Another manager leads.
     #[error("this manager does not lead")]
-    NotLeader {
-        /// Who does, if known.
-        leader: Option<u64>,
-    },
+    NotLeader,
     /// Another change is under way, or the members changed meanwhile: ask again.
     #[error("the members are changing; ask again")]
     Changing,
@@ -160,8 +155,6 @@ pub struct Members {
     pub last_log: Option<u64>,
     /// The leader, if known.
     pub leader: Option<u64>,
-    /// The entry that set the membership.
-    pub log_index: Option<u64>,
     /// Whether two configurations hold at once: a change is under way, or a crash left one.
     pub joint: bool,
     /// Members that answered within two election timeouts, this one included; empty but on the leader.
@@ -177,11 +170,12 @@ struct Inner {
     raft: Raft,
     view: Arc<View>,
     leadership: Receiver<Leadership>,
-    room: watch::Receiver<bool>,
+    /// Whether the disk's reserve is untouched.
+    has_room: AtomicBool,
     lease: Duration,
     proposals: Semaphore,
     watcher: Mutex<Option<JoinHandle<()>>>,
-    keeper: Keeper,
+    keeper: Arc<Keeper>,
     witness: Witness,
     /// The log, until the replica stops.
     log: Mutex<Option<LogStore>>,
@@ -189,9 +183,7 @@ struct Inner {
 
 impl fmt::Debug for Replica {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Replica")
-            .field("member", &self.0.member)
-            .finish_non_exhaustive()
+        write!(f, "Replica({})", self.0.member)
     }
 }
 
@@ -205,12 +197,11 @@ impl Replica {
         N: RaftNetworkFactory<TypeConfig>,
         N::Network: NetSnapshot<TypeConfig, SnapshotData = State>,
     {
-        let mut seed = [0; 8];
-        parts.store.entropy.fill(&mut seed)?;
+        let seed = u64::from_le_bytes(random(&*parts.store.entropy)?);
         let store = parts.store.clone();
         let opened = parts.blocking.run(move || Ok(LogStore::open(&store)));
         let log = opened.await.map_err(StartError::Thread)??;
-        seeded(u64::from_le_bytes(seed), Self::assemble(parts, log)).await
+        seeded(seed, Self::assemble(parts, log)).await
     }
 
     async fn assemble<N>(parts: Parts<N>, log: LogStore) -> Result<Self, StartError>
@@ -222,45 +213,31 @@ impl Replica {
         let member = store.sealing.member;
         parts.witness.opened(member, log.durable());
         let config = Arc::new(timing.config()?);
-        let lease = Duration::from_millis(timing.election_ms.end) * LEASE_TIMEOUTS;
-        let (machine, view) =
-            StateMachine::load(store.clone(), parts.blocking, &timing).map_err(StartError::Snapshot)?;
+        let machine = StateMachine::load(store.clone(), parts.blocking, &timing);
+        let machine = machine.map_err(StartError::Snapshot)?;
         // What was purged only the snapshot can hold.
-        if let Some(purged) = log.now().purged.filter(|purged| machine.last() < Some(*purged)) {
+        if let Some(purged) = log.now().purged.filter(|purged| machine.last < Some(*purged)) {
             return Err(StartError::NoSnapshot { purged: purged.index });
         }
-        let keeper = machine.keeper();
-        let raft = Raft::new(member, config, parts.network, log.clone(), machine)
-            .await
-            .map_err(StartError::Raft)?;
+        let (view, keeper) = (machine.view.clone(), machine.keeper.clone());
+        let raft = Raft::new(member, config, parts.network, log.clone(), machine).await;
         let leadership = Sender::new(Leadership::default());
-        let leadership_seen = leadership.subscribe();
-        let (room, room_seen) = watch::channel(store.has_room());
-        let watcher = leadership::Watcher {
+        let replica = Self(Arc::new(Inner {
             member,
-            raft: raft.clone(),
-            view: view.clone(),
-            keeper: keeper.clone(),
-            leadership,
-            room,
-            store,
-            lease,
-            tick: timing.heartbeat,
-        };
-        let watcher = <Runtime as openraft::AsyncRuntime>::spawn(watcher.run());
-        Ok(Self(Arc::new(Inner {
-            member,
-            raft,
+            raft: raft.map_err(StartError::Raft)?,
             view,
-            leadership: leadership_seen,
-            room: room_seen,
-            lease,
+            leadership: leadership.subscribe(),
+            has_room: AtomicBool::new(store.has_room()),
+            lease: Duration::from_millis(timing.election_ms.end) * LEASE_TIMEOUTS,
             proposals: Semaphore::new(PROPOSALS),
-            watcher: Mutex::new(Some(watcher)),
+            watcher: Mutex::default(),
             keeper,
             witness: parts.witness,
             log: Mutex::new(Some(log)),
-        })))
+        }));
+        let watcher = replica.clone().watch(leadership, timing.heartbeat);
+        *lock(&replica.0.watcher) = Some(<Runtime as openraft::AsyncRuntime>::spawn(watcher));
+        Ok(replica)
     }
 
     /// Makes this replica the first voter of a new cluster. On one that was ever initialised it changes nothing.
@@ -282,24 +259,23 @@ impl Replica {
 
     /// The newest applied state: a pointer copy that never changes.
     pub fn state(&self) -> State {
-        self.0.view.state()
+        self.0.view.now().state.clone()
     }
 
     /// The commit index of the newest applied state.
     pub fn index(&self) -> u64 {
-        self.0.view.index()
+        self.0.view.now().state.index()
     }
 
     /// Wakes when more was applied; the number is the index. What changed is in [`Replica::events_since`].
     pub fn applied(&self) -> Receiver<u64> {
-        self.0.view.applied()
+        self.0.view.applied.subscribe()
     }
 
     /// Waits until the state is at this index or later. Bound it in time: a replica that is cut off waits on.
     pub async fn wait_applied(&self, index: u64) {
         // It fails only when the view is gone, which this handle keeps.
-        let mut applied = self.0.view.applied();
-        let _gone = applied.wait_for(|_| self.has_applied(index)).await;
+        let _gone = self.applied().wait_for(|_| self.has_applied(index)).await;
     }
 
     /// Whether the state is at this index or later.
@@ -309,7 +285,7 @@ impl Replica {
 
     /// The index after which all changes are kept.
     pub fn events_from(&self) -> u64 {
-        self.0.view.events_from()
+        self.0.view.now().events.floor()
     }
 
     /// The changes after an index.
@@ -317,7 +293,7 @@ impl Replica {
     /// # Errors
     /// [`Compacted`] where they are no longer all known.
     pub fn events_since(&self, index: u64) -> Result<Vec<Arc<Event>>, Compacted> {
-        self.0.view.events_since(index)
+        self.0.view.now().events.since(index)
     }
 
     /// Who leads, and whether this replica may act as the leader.
@@ -330,37 +306,39 @@ impl Replica {
     /// # Errors
     /// [`ProposeError`]; only [`ProposeError::Unknown`] and [`ProposeError::Stopped`] may have been committed.
     pub async fn propose(&self, transaction: Bytes) -> Result<Outcome, ProposeError> {
-        if transaction.len() > limits::TRANSACTION_BYTES {
-            return Err(ProposeError::TooLarge {
-                bytes: transaction.len(),
-            });
+        let bytes = transaction.len();
+        if bytes > limits::TRANSACTION_BYTES {
+            return Err(ProposeError::TooLarge { bytes });
         }
-        if !*self.0.room.borrow() {
+        if !self.0.has_room.load(Ordering::Relaxed) {
             return Err(ProposeError::Full);
         }
         let _slot = self.0.proposals.try_acquire().map_err(|_| ProposeError::Busy)?;
         let write = self.0.raft.client_write(Command(transaction));
-        match timeout(PROPOSAL_WAIT, write).await {
-            Ok(Ok(written)) if planted(Bug::CallsMadeRefused) && written.data.0.index.is_multiple_of(61) => {
-                Err(ProposeError::Busy)
+        let error = match timeout(PROPOSAL_WAIT, write).await {
+            Ok(Ok(written)) => {
+                let mut outcome = written.data.0;
+                if planted(Bug::CallsMadeRefused) && outcome.index.is_multiple_of(61) {
+                    return Err(ProposeError::Busy);
+                }
+                if planted(Bug::AnswersEarlierIndex) {
+                    outcome.index = outcome.index.saturating_sub(1);
+                }
+                return Ok(outcome);
             }
-            Ok(Ok(written)) if planted(Bug::AnswersEarlierIndex) => Ok(Outcome {
-                index: written.data.0.index.saturating_sub(1),
-                ..written.data.0
-            }),
-            Ok(Ok(written)) => Ok(written.data.0),
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(leader)))) => {
-                Err(ProposeError::NotLeader {
-                    leader: leader.leader_id,
-                })
+            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => {
+                return Err(ProposeError::NotLeader { leader: to.leader_id });
             }
-            Ok(Err(RaftError::APIError(_))) | Err(_) if planted(Bug::CallsUnknownMade) => Ok(Outcome {
+            Ok(Err(RaftError::APIError(_))) | Err(_) => ProposeError::Unknown,
+            Ok(Err(RaftError::Fatal(_))) => ProposeError::Stopped,
+        };
+        match error {
+            ProposeError::Unknown if planted(Bug::CallsUnknownMade) => Ok(Outcome {
                 index: self.index(),
                 rejection: None,
             }),
-            Ok(Err(_)) | Err(_) if planted(Bug::CallsUnknownRefused) => Err(ProposeError::Busy),
-            Ok(Err(RaftError::APIError(_))) | Err(_) => Err(ProposeError::Unknown),
-            Ok(Err(RaftError::Fatal(_))) => Err(ProposeError::Stopped),
+            _ if planted(Bug::CallsUnknownRefused) => Err(ProposeError::Busy),
+            error => Err(error),
         }
     }
 
@@ -384,23 +362,14 @@ impl Replica {
             return Ok(self.index());
         }
         let asked = self.0.raft.get_read_log_id(ReadPolicy::ReadIndex);
-        match timeout(limits::FRESHNESS, asked).await {
-            Ok(Ok((read, _))) if planted(Bug::ReadsTooOld) => Ok(read.index().saturating_sub(3)),
-            Ok(Ok((read, _))) => Ok(read.index()),
-            Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))))
-                if planted(Bug::ReadsAtFollower) =>
-            {
-                Ok(self.index())
-            }
-            Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(leader)))) => {
-                Err(ReadError::NotLeader {
-                    leader: leader.leader_id,
-                })
-            }
-            Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) | Err(_) => {
-                Err(ReadError::NoQuorum)
-            }
-            Ok(Err(RaftError::Fatal(_))) => Err(ReadError::Stopped),
+        let answer = timeout(limits::FRESHNESS, asked).await;
+        match answer.map_err(|_| ReadError::NoQuorum)? {
+            Ok((read, _)) if planted(Bug::ReadsTooOld) => Ok(read.index().saturating_sub(3)),
+            Ok((read, _)) => Ok(read.index()),
+            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ReadError::NoQuorum),
+            Err(RaftError::APIError(_)) if planted(Bug::ReadsAtFollower) => Ok(self.index()),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(ReadError::NotLeader),
+            Err(RaftError::Fatal(_)) => Err(ReadError::Stopped),
         }
     }
 
@@ -408,36 +377,36 @@ impl Replica {
     pub fn members(&self) -> Members {
         let metrics = self.0.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
-        let index = |id: Option<crate::LogId>| id.map(|id| id.index);
+        let nodes = membership.nodes().map(|(id, member)| (*id, member.clone()));
+        let matched = metrics.replication.iter().flatten();
+        let index = |id: &Option<LogId>| id.map(|id| id.index);
+        let answers = metrics.heartbeat.iter().flatten();
+        let recent = answers.filter(|(_, at)| at.is_some_and(|at| self.is_recent(&*at)));
+        // A leader always hears itself.
+        let own = metrics.heartbeat.is_some().then_some(self.0.member);
         Members {
             voters: membership.voter_ids().collect(),
             learners: membership.learner_ids().collect(),
-            nodes: membership
-                .nodes()
-                .map(|(id, member)| (*id, member.clone()))
-                .collect(),
-            matched: metrics
-                .replication
-                .unwrap_or_default()
-                .into_iter()
-                .map(|(id, matched)| (id, index(matched)))
-                .collect(),
+            nodes: nodes.collect(),
+            matched: matched.map(|(id, matched)| (*id, index(matched))).collect(),
             held: self.0.witness.last_entries(metrics.current_leader),
             term: metrics.current_term,
             last_log: metrics.last_log_index,
             leader: metrics.current_leader,
-            log_index: index(*metrics.membership_config.log_id()),
             joint: membership.get_joint_config().len() > 1,
-            alive: metrics
-                .heartbeat
-                .iter()
-                .flatten()
-                .filter(|(_, at)| at.is_some_and(|at| openraft::Instant::elapsed(&*at) <= self.0.lease))
-                .map(|(id, _)| *id)
-                // A leader always hears itself.
-                .chain(metrics.heartbeat.is_some().then_some(self.0.member))
-                .collect(),
+            alive: recent.map(|(id, _)| *id).chain(own).collect(),
         }
+    }
+
+    /// Whether an answer that came at this time still counts.
+    fn is_recent(&self, at: &impl openraft::Instant) -> bool {
+        at.elapsed() <= self.0.lease
+    }
+
+    /// The members, if this replica leads.
+    fn led_members(&self) -> Result<Members, MembershipError> {
+        let members = Some(self.members()).filter(|it| it.leader == Some(self.0.member));
+        members.ok_or(MembershipError::NotLeader)
     }
 
     /// Adds a member that receives the log but does not vote, or gives one its new address; waits, at most 10 s, until
@@ -456,26 +425,13 @@ impl Replica {
                 };
                 self.change_members(change, true).await?;
             }
-            self.caught_up(id).await
+            let mut metrics = self.0.raft.metrics();
+            while !has_caught_up(&self.led_members()?, id) {
+                metrics.changed().await.map_err(|_| MembershipError::Stopped)?;
+            }
+            Ok(())
         });
         waited.await.unwrap_or(Err(MembershipError::TimedOut))
-    }
-
-    async fn caught_up(&self, id: u64) -> Result<(), MembershipError> {
-        let mut metrics = self.0.raft.metrics();
-        loop {
-            let members = self.members();
-            if members.leader != Some(self.0.member) {
-                return Err(MembershipError::NotLeader {
-                    leader: members.leader,
-                });
-            }
-            let matched = members.matched.get(&id).copied().flatten();
-            if matched.is_some_and(|matched| matched + CAUGHT_UP >= members.last_log.unwrap_or(0)) {
-                return Ok(());
-            }
-            metrics.changed().await.map_err(|_| MembershipError::Stopped)?;
-        }
     }
 
     /// Removes a member that does not vote. As the leader only.
@@ -487,9 +443,7 @@ impl Replica {
             return Ok(());
         }
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([id]));
-        timeout(MEMBERSHIP_WAIT, self.change_members(change, true))
-            .await
-            .unwrap_or(Err(MembershipError::TimedOut))
+        self.change_members(change, true).await
     }
 
     /// Makes at most one step from the present voters towards the desired ones. As the leader only; call it again
@@ -498,32 +452,13 @@ impl Replica {
     /// # Errors
     /// [`MembershipError`]; whatever was half done, the next call goes on from there.
     pub async fn reconcile_voters(&self, desired: &BTreeSet<u64>) -> Result<Reconciled, MembershipError> {
-        let members = self.members();
-        if members.leader != Some(self.0.member) {
-            return Err(MembershipError::NotLeader {
-                leader: members.leader,
-            });
-        }
-        let membership: Membership = {
-            let metrics = self.0.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.membership_config.membership().clone()
-        };
-        let facts = Facts {
-            membership: &membership,
-            matched: &members.matched,
-            last_log: members.last_log,
-            leader: self.0.member,
-        };
-        let (change, keep_as_learner) = match next_step(&facts, desired) {
+        let (change, keep_as_learner) = match next_step(&self.led_members()?, desired) {
             None => return Ok(Reconciled::Settled),
             Some(Step::Flatten) => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
             Some(Step::Promote(id)) => (ChangeMembers::AddVoterIds(BTreeSet::from([id])), true),
             Some(Step::Remove(id)) => (ChangeMembers::RemoveVoters(BTreeSet::from([id])), false),
         };
-        timeout(MEMBERSHIP_WAIT, self.change_members(change, keep_as_learner))
-            .await
-            .unwrap_or(Err(MembershipError::TimedOut))?;
+        self.change_members(change, keep_as_learner).await?;
         Ok(Reconciled::Moved)
     }
 
@@ -537,18 +472,12 @@ impl Replica {
         let unchanged = Precondition::LastMembershipLogId {
             last_membership_log_id,
         };
-        let changed = self
-            .0
-            .raft
-            .change_membership_if(change, keep_as_learner, [unchanged])
-            .await;
-        match changed {
+        let raft = &self.0.raft;
+        let changing = raft.change_membership_if(change, keep_as_learner, [unchanged]);
+        let changed = timeout(MEMBERSHIP_WAIT, changing).await;
+        match changed.map_err(|_| MembershipError::TimedOut)? {
             Ok(_) => Ok(()),
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(leader))) => {
-                Err(MembershipError::NotLeader {
-                    leader: leader.leader_id,
-                })
-            }
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(MembershipError::NotLeader),
             Err(RaftError::APIError(_)) => Err(MembershipError::Changing),
             Err(RaftError::Fatal(_)) => Err(MembershipError::Stopped),
         }
@@ -556,23 +485,30 @@ impl Replica {
 
     /// Asks that another voter lead: this one, or the one that has most of the log. Not waited for.
     pub async fn hand_over(&self, to: Option<u64>) {
-        leadership::hand_over(self.0.member, &self.0.raft, to).await;
+        let Members { voters, matched, .. } = self.members();
+        let others = matched
+            .into_iter()
+            .filter(|(id, _)| *id != self.0.member && voters.contains(id));
+        let best = others.max_by_key(|(_, matched)| *matched).map(|(id, _)| id);
+        // One that is alone has nobody to hand over to.
+        if let Some(to) = to.or(best)
+            && let Err(error) = self.0.raft.trigger().transfer_leader(to).await
+        {
+            tracing::debug!(%error, "no hand-over: consensus stopped");
+        }
     }
 
     /// Resolves when the replica is no more. Whatever it says but `Stopped` must end the process.
     pub async fn stopped(&self) -> Fatal {
         let mut metrics = self.0.raft.metrics();
+        let mut is_gone = false;
         loop {
-            if let Err(error) = &metrics.borrow_watched().running_state {
-                return fatal(error);
+            match &metrics.borrow_watched().running_state {
+                Err(error) => return fatal(error),
+                Ok(()) if is_gone => return Fatal::Panicked, // the core ended without a last word
+                Ok(()) => {}
             }
-            if metrics.changed().await.is_err() {
-                // The core is gone; its last word was looked at above unless it had none.
-                return match &metrics.borrow_watched().running_state {
-                    Err(error) => fatal(error),
-                    Ok(()) => Fatal::Panicked,
-                };
-            }
+            is_gone = metrics.changed().await.is_err();
         }
     }
 
@@ -582,13 +518,8 @@ impl Replica {
             tracing::warn!(%error, "consensus did not stop cleanly");
         }
         // The folder's lock goes with the last handle.
-        *self.0.log.lock().unwrap_or_else(PoisonError::into_inner) = None;
-        let watcher = self
-            .0
-            .watcher
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        *lock(&self.0.log) = None;
+        let watcher = lock(&self.0.watcher).take();
         if let Some(watcher) = watcher {
             watcher.abort();
             let _cancelled = watcher.await; // that it was cancelled is what was asked

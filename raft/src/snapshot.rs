@@ -5,7 +5,7 @@
 //! snapshot. Neither saving nor loading holds the encoded state as a whole.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bulkhead_proto::wire::SnapshotHead;
 use prost::Message as _;
@@ -22,18 +22,6 @@ use bulkhead_proto::planted::{Bug, planted};
 const NAME: &str = "snapshot";
 const NEW: &str = "snapshot.new";
 
-/// Why a snapshot on disk is not taken. Inside an [`io::Error`].
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the snapshot is damaged: {} at byte {offset}: {what}",
-    file.display()
-)]
-struct Damaged {
-    file: PathBuf,
-    offset: u64,
-    what: String,
-}
-
 impl Store {
     /// Replaces the snapshot; gives its size in bytes. When this returns, the new one is durable; where it fails, the old one
     /// is as it was. Blocks.
@@ -42,10 +30,10 @@ impl Store {
     /// The disk's own.
     pub(crate) fn save_snapshot(&self, meta: &SnapshotMeta, state: &State) -> io::Result<u64> {
         let new = self.folder.join(NEW);
-        self.remove_new_snapshot()?;
+        self.unlink(NEW)?;
         let written = self.write_snapshot(&new, meta, state);
         if written.is_err() {
-            let _ = self.remove_new_snapshot(); // gives the space back; otherwise the next one does
+            let _ = self.unlink(NEW); // gives the space back; otherwise the next one does
         }
         let bytes = written?;
         self.fs.rename(&new, &self.folder.join(NAME))?;
@@ -53,13 +41,6 @@ impl Store {
             self.fs.sync_directory(&self.folder)?;
         }
         Ok(bytes)
-    }
-
-    fn remove_new_snapshot(&self) -> io::Result<()> {
-        match self.fs.unlink(&self.folder.join(NEW)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
     }
 
     fn write_snapshot(&self, path: &Path, meta: &SnapshotMeta, state: &State) -> io::Result<u64> {
@@ -88,16 +69,15 @@ impl Store {
     /// The newest snapshot, if there is one, and its size in bytes. Blocks.
     ///
     /// # Errors
-    /// The disk's own, or [`Damaged`] as [`io::ErrorKind::InvalidData`].
+    /// The disk's own, or [`io::ErrorKind::InvalidData`] where the snapshot is damaged.
     pub(crate) fn load_snapshot(&self) -> io::Result<Option<(SnapshotMeta, State, u64)>> {
         let path = self.folder.join(NAME);
         if planted(Bug::SkipsLoadingSnapshot) {
             return Ok(None);
         }
         let file = match self.fs.open(&path, OpenMode::Read) {
-            Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error),
+            opened => opened?,
         };
         let mut reader = Reader {
             store: self,
@@ -109,14 +89,11 @@ impl Store {
         match reader.read() {
             Ok((meta, state)) => Ok(Some((meta, state, reader.end))),
             Err(LoadError::Io(error)) => Err(error),
-            Err(error) => Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                Damaged {
-                    file: path,
-                    offset: reader.offset,
-                    what: error.to_string(),
-                },
-            )),
+            Err(what) => {
+                let (file, offset) = (path.display(), reader.offset);
+                let why = format!("the snapshot is damaged: {file} at byte {offset}: {what}");
+                Err(io::Error::new(io::ErrorKind::InvalidData, why))
+            }
         }
     }
 }

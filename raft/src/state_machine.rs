@@ -5,19 +5,18 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bulkhead_proto::wire::Outcome;
 use futures::{Stream, StreamExt as _};
-use openraft::async_runtime::WatchSender as _;
 use openraft::storage::{ApplyResponder, EntryResponder};
 use openraft::{EntryPayload, RaftSnapshotBuilder, storage::RaftStateMachine};
 
 use crate::runtime::Blocking;
-use crate::runtime::watch::{Receiver, Sender};
-use crate::state::{Applied, Compacted, Event, EventRing, State};
+use crate::runtime::watch::Sender;
+use crate::state::{Applied, Event, EventRing, State};
 use crate::store::Store;
-use crate::{Answer, LogId, StoredMembership, Timing, TypeConfig};
+use crate::{Answer, Command, LogId, StoredMembership, Timing, TypeConfig, lock};
 use bulkhead_proto::planted::{Bug, planted};
 
 /// What a snapshot covers.
@@ -34,112 +33,45 @@ const ENTRIES: u64 = 200_000;
 #[derive(Debug)]
 pub(crate) struct View {
     published: Mutex<Published>,
-    applied: Sender<u64>,
+    /// Wakes who waits for the state's index to rise.
+    pub(crate) applied: Sender<u64>,
 }
 
 #[derive(Debug)]
-struct Published {
-    state: State,
+pub(crate) struct Published {
+    pub(crate) state: State,
     /// Of the last entry applied; how a leader knows that it applied one of its own.
-    last: Option<LogId>,
-    events: EventRing,
-    /// How many of them are kept.
-    kept: usize,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner) // a pointer copy cannot be left half done
+    pub(crate) last: Option<LogId>,
+    pub(crate) events: EventRing,
 }
 
 impl View {
-    fn new(state: State, last: Option<LogId>, kept: usize) -> Self {
-        Self {
-            applied: Sender::new(state.index()),
-            published: Mutex::new(Published {
-                events: EventRing::new(state.index(), kept),
-                state,
-                last,
-                kept,
-            }),
-        }
-    }
-
-    pub(crate) fn state(&self) -> State {
-        lock(&self.published).state.clone()
-    }
-
-    pub(crate) fn index(&self) -> u64 {
-        lock(&self.published).state.index()
-    }
-
-    pub(crate) fn last(&self) -> Option<LogId> {
-        lock(&self.published).last
-    }
-
-    pub(crate) fn applied(&self) -> Receiver<u64> {
-        self.applied.subscribe()
-    }
-
-    pub(crate) fn events_from(&self) -> u64 {
-        lock(&self.published).events.floor()
-    }
-
-    pub(crate) fn events_since(&self, index: u64) -> Result<Vec<Arc<Event>>, Compacted> {
-        lock(&self.published).events.since(index)
-    }
-
-    fn publish(&self, state: &State, last: LogId, events: Vec<Vec<Event>>) {
-        {
-            let mut published = lock(&self.published);
-            published.state = state.clone();
-            published.last = Some(last);
-            for events in events {
-                published.events.push(events);
-            }
-        }
-        self.applied.send_replace(state.index());
-    }
-
-    /// After a snapshot: what happened in between is not known, so every watch lists again.
-    fn replace(&self, state: &State, last: Option<LogId>) {
-        {
-            let mut published = lock(&self.published);
-            published.state = state.clone();
-            published.last = last;
-            if !planted(Bug::WatchSkipsSnapshot) {
-                published.events = EventRing::new(state.index(), published.kept);
-            }
-        }
-        self.applied.send_replace(state.index());
+    /// What is published now. Applying waits while this is held.
+    pub(crate) fn now(&self) -> MutexGuard<'_, Published> {
+        lock(&self.published)
     }
 }
 
 /// Keeps the newest snapshot, in memory and on disk. A build that ends after a newer one was installed is dropped.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Keeper {
-    store: Store,
-    blocking: Blocking,
-    newest: Arc<Mutex<Option<(SnapshotMeta, State, u64)>>>,
-    writing: Arc<Mutex<()>>,
+    pub(crate) store: Store,
+    /// Where it writes.
+    pub(crate) blocking: Blocking,
+    newest: Mutex<Option<(SnapshotMeta, State, u64)>>,
+    writing: Mutex<()>,
     /// The next one that is asked for is made, however little there is to it.
-    wanted: Arc<AtomicBool>,
-    weight: Arc<Weight>,
-}
-
-/// What consensus does not know, since it counts entries alone: how heavy they are.
-#[derive(Debug, Default)]
-struct Weight {
-    /// So much was applied since the last snapshot that consensus has to be asked for one.
-    overdue: AtomicBool,
+    pub(crate) wanted: AtomicBool,
+    /// So many bytes were applied since the last snapshot that consensus, which counts entries alone, has to be asked for one.
+    pub(crate) overdue: AtomicBool,
     /// The last entry that the log need not keep, however few came after it; 0 where there is none.
-    spare: AtomicU64,
+    pub(crate) spare: AtomicU64,
 }
 
 impl Keeper {
     fn newest(&self) -> Option<Snapshot> {
-        lock(&self.newest)
-            .clone()
-            .map(|(meta, snapshot, _)| Snapshot { meta, snapshot })
+        let (meta, snapshot, _) = lock(&self.newest).clone()?;
+        Some(Snapshot { meta, snapshot })
     }
 
     /// The size of the newest; 0 while there is none.
@@ -147,60 +79,39 @@ impl Keeper {
         lock(&self.newest).as_ref().map_or(0, |(_, _, bytes)| *bytes)
     }
 
-    /// Whether the log grew too heavy to wait until it is long.
-    pub(crate) fn is_overdue(&self) -> bool {
-        self.weight.overdue.load(Ordering::Relaxed)
-    }
-
-    /// The last entry that may be purged now because of what came after it, once for each.
-    pub(crate) fn spare(&self) -> Option<u64> {
-        Some(self.weight.spare.swap(0, Ordering::Relaxed)).filter(|index| *index > 0)
-    }
-
-    /// The next snapshot that is asked for is made.
-    pub(crate) fn want(&self) {
-        self.wanted.store(true, Ordering::Relaxed);
-    }
-
-    /// Where it writes.
-    pub(crate) fn blocking(&self) -> Blocking {
-        self.blocking
+    /// Runs what writes a snapshot, one at a time.
+    async fn write<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let keeper = self.clone();
+        let alone = move || {
+            let _one_writer = lock(&keeper.writing);
+            work(&keeper)
+        };
+        self.blocking.run(alone).await
     }
 
     /// Saves the newest snapshot once more, under the present data key.
-    pub(crate) async fn reseal(&self) -> io::Result<()> {
-        let keeper = self.clone();
-        self.blocking
-            .run(move || {
-                let _one_writer = lock(&keeper.writing);
-                let newest = lock(&keeper.newest).clone();
-                match newest {
-                    Some((meta, state, _)) => keeper.store.save_snapshot(&meta, &state).map(drop),
-                    None => Ok(()),
-                }
-            })
-            .await
+    pub(crate) async fn reseal(self: &Arc<Self>) -> io::Result<()> {
+        let again = |keeper: &Self| match keeper.newest() {
+            Some(it) => keeper.store.save_snapshot(&it.meta, &it.snapshot).map(drop),
+            None => Ok(()),
+        };
+        self.write(again).await
     }
 
     /// Saves a snapshot unless a newer one is there, and gives the newest.
-    async fn save(&self, meta: SnapshotMeta, state: State) -> io::Result<Snapshot> {
-        let keeper = self.clone();
-        self.blocking
-            .run(move || {
-                let _one_writer = lock(&keeper.writing);
-                match keeper.newest() {
-                    Some(newest) if newest.meta.last_log_id >= meta.last_log_id => Ok(newest),
-                    _ => {
-                        let bytes = keeper.store.save_snapshot(&meta, &state)?;
-                        *lock(&keeper.newest) = Some((meta.clone(), state.clone(), bytes));
-                        Ok(Snapshot {
-                            meta,
-                            snapshot: state,
-                        })
-                    }
-                }
-            })
-            .await
+    async fn save(self: &Arc<Self>, meta: SnapshotMeta, snapshot: State) -> io::Result<Snapshot> {
+        let save = move |keeper: &Self| match keeper.newest() {
+            Some(newest) if newest.meta.last_log_id >= meta.last_log_id => Ok(newest),
+            _ => {
+                let bytes = keeper.store.save_snapshot(&meta, &snapshot)?;
+                *lock(&keeper.newest) = Some((meta.clone(), snapshot.clone(), bytes));
+                Ok(Snapshot { meta, snapshot })
+            }
+        };
+        self.write(save).await
     }
 }
 
@@ -211,7 +122,6 @@ const TOGETHER: usize = 64;
 /// What was applied but not yet published, entry by entry.
 #[derive(Default)]
 struct Unseen {
-    entries: usize,
     events: Vec<Vec<Event>>,
     answers: Vec<(ApplyResponder<TypeConfig>, Outcome)>,
 }
@@ -224,15 +134,6 @@ struct Since {
 }
 
 impl Since {
-    fn count(&mut self, entry: &crate::Entry) {
-        let command = match &entry.payload {
-            EntryPayload::Normal(command) => command.0.len() as u64,
-            EntryPayload::Blank | EntryPayload::Membership(_) => 0,
-        };
-        self.entries += 1;
-        self.bytes += ENTRY_BYTES + command;
-    }
-
     /// Whether a snapshot is due: once the log has grown by the size of the last one. So both together write at most
     /// about twice what the log alone does, however large the state is, and the log stays as small as the state.
     fn due(self, last_snapshot: u64) -> bool {
@@ -244,121 +145,96 @@ impl Since {
 #[derive(Debug)]
 pub struct StateMachine {
     state: State,
-    last: Option<LogId>,
+    /// The last entry that was applied.
+    pub(crate) last: Option<LogId>,
     membership: StoredMembership,
     since: Since,
     /// After so many bytes a snapshot does not wait until the log is long.
     heavy: u64,
-    view: Arc<View>,
-    keeper: Keeper,
+    pub(crate) view: Arc<View>,
+    pub(crate) keeper: Arc<Keeper>,
 }
 
 impl StateMachine {
     /// Starts from the snapshot on disk, or from nothing.
-    pub(crate) fn load(store: Store, blocking: Blocking, timing: &Timing) -> io::Result<(Self, Arc<View>)> {
+    pub(crate) fn load(store: Store, blocking: Blocking, timing: &Timing) -> io::Result<Self> {
         let found = store.load_snapshot()?;
         let (meta, state, _) = found.clone().unwrap_or_default();
-        let view = Arc::new(View::new(state.clone(), meta.last_log_id, timing.events));
-        let machine = Self {
+        Ok(Self {
+            view: Arc::new(View {
+                applied: Sender::new(state.index()),
+                published: Mutex::new(Published {
+                    state: state.clone(),
+                    last: meta.last_log_id,
+                    events: EventRing::new(state.index(), timing.events),
+                }),
+            }),
             state,
             last: meta.last_log_id,
             membership: meta.last_membership,
             since: Since::default(),
             heavy: timing.snapshot_bytes,
-            view: view.clone(),
-            keeper: Keeper {
+            keeper: Arc::new(Keeper {
                 store,
                 blocking,
-                newest: Arc::new(Mutex::new(found)),
-                writing: Arc::default(),
-                wanted: Arc::default(),
-                weight: Arc::default(),
-            },
-        };
-        Ok((machine, view))
-    }
-
-    /// The last entry that was applied.
-    pub(crate) fn last(&self) -> Option<LogId> {
-        self.last
-    }
-
-    /// What keeps its snapshots.
-    pub(crate) fn keeper(&self) -> Keeper {
-        self.keeper.clone()
+                newest: Mutex::new(found),
+                writing: Mutex::default(),
+                wanted: AtomicBool::default(),
+                overdue: AtomicBool::default(),
+                spare: AtomicU64::default(),
+            }),
+        })
     }
 
     /// Applies one entry; nobody sees it before [`StateMachine::publish`].
     fn apply_one(&mut self, entry: crate::Entry) -> io::Result<Applied> {
-        self.since.count(&entry);
         let log_id = entry.log_id;
         let (index, term) = (log_id.index, log_id.committed_leader_id().term);
+        self.since.entries += 1;
+        self.since.bytes += ENTRY_BYTES;
         let applied = match entry.payload {
-            // An entry that this program does not understand stops the replica: what it would do next could differ.
-            EntryPayload::Normal(_) if planted(Bug::AppliesDifferently) && self.since.entries % 50 == 7 => {
-                self.skip(index)
+            EntryPayload::Normal(Command(bytes)) => {
+                self.since.bytes += bytes.len() as u64;
+                let is_skipped = (planted(Bug::AppliesDifferently) && self.since.entries % 50 == 7)
+                    || (planted(Bug::SkipsEntry) && index.is_multiple_of(97))
+                    || (planted(Bug::SkipsFirstAfterStart)
+                        && self.view.now().events.floor() == self.state.index());
+                match is_skipped {
+                    true => self.state.skip(index),
+                    // An entry that this program does not understand stops the replica: what it would do next could differ.
+                    false => self.state.apply(index, term, &bytes).map_err(io::Error::other)?,
+                }
             }
-            EntryPayload::Normal(_) if planted(Bug::SkipsEntry) && index.is_multiple_of(97) => {
-                self.skip(index)
-            }
-            EntryPayload::Normal(_)
-                if planted(Bug::SkipsFirstAfterStart) && self.view.events_from() == self.state.index() =>
-            {
-                self.skip(index)
-            }
-            EntryPayload::Normal(command) => self
-                .state
-                .apply(index, term, &command.0)
-                .map_err(io::Error::other)?,
             EntryPayload::Membership(membership) => {
                 self.membership = StoredMembership::new(Some(log_id), membership);
-                self.skip(index)
+                self.state.skip(index)
             }
-            EntryPayload::Blank => self.skip(index),
+            EntryPayload::Blank => self.state.skip(index),
         };
         self.last = Some(log_id);
         Ok(applied)
     }
 
-    /// Publishes what was applied, then answers who waits for it.
-    fn publish(&self, unseen: &mut Unseen) {
-        if let Some(last) = self.last {
-            self.view
-                .publish(&self.state, last, std::mem::take(&mut unseen.events));
-        }
-        for (responder, outcome) in unseen.answers.drain(..) {
-            responder.send(Answer(outcome));
-        }
-        unseen.entries = 0;
+    /// Shows readers the state as it is now, together with what `tell` does to the events.
+    fn show(&self, tell: impl FnOnce(&mut EventRing)) {
+        let mut published = self.view.now();
+        published.state = self.state.clone();
+        published.last = self.last;
+        tell(&mut published.events);
+        drop(published);
+        self.view.applied.send_replace(self.state.index());
     }
 
-    fn skip(&mut self, index: u64) -> Applied {
-        self.state.skip(index);
-        let outcome = Outcome {
-            index,
-            rejection: None,
-        };
-        Applied {
-            outcome,
-            events: Vec::new(),
+    /// Publishes what was applied, then answers who waits for it.
+    fn publish(&self, unseen: &mut Unseen) {
+        self.show(|ring| unseen.events.drain(..).for_each(|events| ring.push(events)));
+        for (responder, outcome) in unseen.answers.drain(..) {
+            responder.send(Answer(outcome));
         }
     }
 
     fn is_heavy(&self) -> bool {
         self.since.bytes >= self.heavy
-    }
-
-    fn snapshot_meta(&self) -> SnapshotMeta {
-        SnapshotMeta {
-            last_log_id: self.last,
-            last_membership: match planted(Bug::SavesOldMembers) {
-                true => self
-                    .keeper
-                    .newest()
-                    .map_or_else(StoredMembership::default, |it| it.meta.last_membership),
-                false => self.membership.clone(),
-            },
-        }
     }
 }
 
@@ -378,20 +254,19 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             let applied = self.apply_one(entry)?;
-            unseen.entries += 1;
             unseen.events.push(applied.events);
-            unseen
-                .answers
-                .extend(responder.map(|responder| (responder, applied.outcome)));
-            if unseen.entries == TOGETHER {
+            if let Some(responder) = responder {
+                unseen.answers.push((responder, applied.outcome));
+            }
+            if unseen.events.len() == TOGETHER {
                 self.publish(&mut unseen);
             }
         }
-        if unseen.entries > 0 {
+        if !unseen.events.is_empty() {
             self.publish(&mut unseen);
         }
         let overdue = self.is_heavy() && self.since.due(self.keeper.bytes());
-        self.keeper.weight.overdue.store(overdue, Ordering::Relaxed);
+        self.keeper.overdue.store(overdue, Ordering::Relaxed);
         Ok(())
     }
 
@@ -406,10 +281,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> Builder {
         let heavy = self.is_heavy();
         self.since = Since::default();
-        self.keeper.weight.overdue.store(false, Ordering::Relaxed);
+        self.keeper.overdue.store(false, Ordering::Relaxed);
+        let before = || self.keeper.newest().map(|it| it.meta).unwrap_or_default();
         Builder {
             heavy,
-            meta: self.snapshot_meta(),
+            meta: SnapshotMeta {
+                last_log_id: self.last,
+                last_membership: match planted(Bug::SavesOldMembers) {
+                    true => before().last_membership,
+                    false => self.membership.clone(),
+                },
+            },
             state: match planted(Bug::SavesOldState) {
                 true => self.keeper.newest().map_or_else(State::default, |it| it.snapshot),
                 false => self.state.clone(),
@@ -420,10 +302,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, state: State) -> Result<(), io::Error> {
         if meta.last_log_id.map(|id| id.index) != Some(state.index()) {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "the snapshot's state is not at the index that it claims",
-            ));
+            let why = "the snapshot's state is not at the index that it claims";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         if !planted(Bug::SkipsSavingSnapshot) {
             self.keeper.save(meta.clone(), state.clone()).await?;
@@ -432,7 +312,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.membership = meta.last_membership.clone();
         self.since = Since::default();
         self.state = state;
-        self.view.replace(&self.state, self.last);
+        // What happened in between is not known, so every watch lists again.
+        self.show(|events| events.restart(self.state.index()));
         Ok(())
     }
 
@@ -448,7 +329,7 @@ pub struct Builder {
     heavy: bool,
     meta: SnapshotMeta,
     state: State,
-    keeper: Keeper,
+    keeper: Arc<Keeper>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
@@ -458,7 +339,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let before = self.keeper.newest().and_then(|it| it.meta.last_log_id);
         let saved = self.keeper.save(self.meta.clone(), self.state.clone()).await?;
         if let Some(before) = before.filter(|_| self.heavy) {
-            self.keeper.weight.spare.store(before.index, Ordering::Relaxed);
+            self.keeper.spare.store(before.index, Ordering::Relaxed);
         }
         Ok(saved)
     }
@@ -472,9 +353,7 @@ mod tests {
     use crate::type_config::log_id;
 
     fn machine(store: &Store) -> StateMachine {
-        StateMachine::load(store.clone(), Blocking::Inline, &Timing::default())
-            .expect("a machine")
-            .0
+        StateMachine::load(store.clone(), Blocking::Inline, &Timing::default()).expect("a machine")
     }
 
     /// Applies blank entries until a snapshot is due, and counts them.

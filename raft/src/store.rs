@@ -99,9 +99,9 @@ impl Store {
                     return Err(OfflineError::Gap(next));
                 }
                 match entry.payload {
-                    EntryPayload::Normal(command) => drop(state.apply(index, term, &command.0)?),
+                    EntryPayload::Normal(command) => state.apply(index, term, &command.0)?,
                     EntryPayload::Blank | EntryPayload::Membership(_) => state.skip(index),
-                }
+                };
                 next = index + 1;
             }
         }
@@ -130,9 +130,16 @@ impl Store {
             last_log_id: Some(last),
             last_membership: StoredMembership::new(Some(last), membership),
         };
-        self.save_snapshot(&meta, state)
-            .map(drop)
-            .map_err(OfflineError::Snapshot)
+        self.save_snapshot(&meta, state).map_err(OfflineError::Snapshot)?;
+        Ok(())
+    }
+
+    /// Removes a file of the folder, if it is there.
+    pub(crate) fn unlink(&self, name: &str) -> io::Result<()> {
+        match self.fs.unlink(&self.folder.join(name)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Whether the disk's reserve is untouched. One that cannot be asked is treated as one with room: the log itself will say.

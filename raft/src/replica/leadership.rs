@@ -1,19 +1,16 @@
 //! Who leads, as something to act on: not what consensus calls a leader, but one that applied an entry of its own term,
 //! so that its state holds everything committed before, and that heard a quorum lately.
 
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::{WatchReceiver as _, WatchSender as _};
-use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::Raft;
+use super::Replica;
 use crate::TypeConfig;
 use crate::runtime::watch::Sender;
-use crate::state_machine::{Keeper, View};
-use crate::store::Store;
 use bulkhead_proto::planted::{Bug, planted};
 
 /// How often the disk's free space is asked for.
@@ -55,25 +52,13 @@ fn decide(facts: Facts) -> Leadership {
     }
 }
 
-/// Keeps leadership and free space up to date, and the log from growing too heavy. Ends when consensus does.
-pub(super) struct Watcher {
-    pub(super) member: u64,
-    pub(super) raft: Raft,
-    pub(super) view: Arc<View>,
-    pub(super) keeper: Keeper,
-    pub(super) leadership: Sender<Leadership>,
-    pub(super) room: watch::Sender<bool>,
-    pub(super) store: Store,
-    pub(super) lease: Duration,
-    pub(super) tick: Duration,
-}
-
-impl Watcher {
-    pub(super) async fn run(self) {
-        let mut metrics = self.raft.metrics();
-        let mut applied = self.view.applied();
+impl Replica {
+    /// Keeps leadership and free space up to date, and the log from growing too heavy. Ends when consensus does.
+    pub(super) async fn watch(self, published: Sender<Leadership>, tick: Duration) {
+        let mut metrics = self.0.raft.metrics();
+        let mut applied = self.applied();
         // A quorum that fell silent makes no event: the tick finds it.
-        let mut tick = interval(self.tick);
+        let mut tick = interval(tick);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut disk_checked: Option<Instant> = None;
         let mut handed_over: Option<Instant> = None;
@@ -83,34 +68,27 @@ impl Watcher {
                 biased;
                 changed = metrics.changed() => {
                     if changed.is_err() {
-                        self.leadership.send_replace(Leadership::default());
+                        published.send_replace(Leadership::default());
                         return;
                     }
                 }
-                changed = applied.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                }
+                Ok(()) = applied.changed() => {} // this replica keeps the sender
                 _ = tick.tick() => {}
             }
             let leadership = decide(self.facts());
-            self.leadership.send_if_modified(|old| {
-                let changed = *old != leadership;
-                *old = leadership;
-                changed
-            });
+            published.send_if_modified(|old| std::mem::replace(old, leadership) != leadership);
             if let Err(error) = self.lighten().await {
                 tracing::debug!(%error, "no snapshot: consensus stopped");
             }
             if disk_checked.is_none_or(|at| at.elapsed() >= DISK_CHECK) {
                 disk_checked = Some(Instant::now());
-                self.room.send_replace(self.store.has_room());
+                let has_room = self.0.keeper.store.has_room();
+                self.0.has_room.store(has_room, Ordering::Relaxed);
                 let due = handed_over.is_none_or(|at| at.elapsed() >= HAND_OVER_PAUSE);
-                if !*self.room.borrow() && leadership.leading.is_some() && due {
+                if !has_room && leadership.leading.is_some() && due {
                     tracing::error!("the disk is nearly full: no more changes here; handing over");
                     handed_over = Some(Instant::now());
-                    hand_over(self.member, &self.raft, None).await;
+                    self.hand_over(None).await;
                 }
             }
         }
@@ -118,50 +96,26 @@ impl Watcher {
 
     /// Consensus asks for snapshots, and purges, by the number of entries; this does the same by their weight.
     async fn lighten(&self) -> Result<(), openraft::errors::Fatal<TypeConfig>> {
-        if self.keeper.is_overdue() {
-            self.raft.trigger().snapshot().await?;
+        if self.0.keeper.overdue.load(Ordering::Relaxed) {
+            self.0.raft.trigger().snapshot().await?;
         }
-        if let Some(index) = self.keeper.spare() {
-            self.raft.trigger().purge_log(index).await?;
+        if let index @ 1.. = self.0.keeper.spare.swap(0, Ordering::Relaxed) {
+            self.0.raft.trigger().purge_log(index).await?;
         }
         Ok(())
     }
 
     fn facts(&self) -> Facts {
-        let metrics = self.raft.metrics();
+        let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let only_voter = metrics.membership_config.voter_ids().eq([self.member]);
-        let acked = metrics
-            .last_quorum_acked
-            .map(|at| openraft::Instant::elapsed(&*at));
+        let only_voter = metrics.membership_config.voter_ids().eq([self.0.member]);
         Facts {
             term: metrics.current_term,
             leader: metrics.current_leader,
             is_leader: metrics.running_state.is_ok() && metrics.state == ServerState::Leader,
-            applied_term: self.view.last().map(|id| id.committed_leader_id().term),
-            quorum: only_voter || acked.is_some_and(|ago| ago <= self.lease),
+            applied_term: self.0.view.now().last.map(|id| id.committed_leader_id().term),
+            quorum: only_voter || metrics.last_quorum_acked.is_some_and(|at| self.is_recent(&*at)),
         }
-    }
-}
-
-/// Asks a voter to lead: the given one, or the one that has most of the log.
-pub(super) async fn hand_over(member: u64, raft: &Raft, to: Option<u64>) {
-    let best = || {
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
-        let matched = metrics.replication.iter().flatten();
-        matched
-            .filter(|(id, _)| **id != member && voters.contains(id))
-            .max_by_key(|(_, matched)| **matched)
-            .map(|(id, _)| *id)
-    };
-    let Some(to) = to.or_else(best) else {
-        return; // alone: nobody to hand over to
-    };
-    if let Err(error) = raft.trigger().transfer_leader(to).await {
-        let error: openraft::errors::Fatal<TypeConfig> = error;
-        tracing::debug!(%error, "no hand-over: consensus stopped");
     }
 }
 

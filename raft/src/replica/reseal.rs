@@ -2,36 +2,18 @@
 //! a snapshot covers what stands in the old place, and that is purged.
 
 use std::io;
-use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::errors::Fatal as RaftFatal;
 use tokio::time::sleep;
 
-use super::{Fatal, Replica, fatal};
-use crate::TypeConfig;
+use super::{Fatal, Replica};
+use crate::lock;
 use crate::log_store::LogStore;
 
 /// Consensus makes snapshots and purges when it finds the time; it is asked again this often.
 const AGAIN: Duration = Duration::from_millis(200);
-
-/// Why the store was not sealed anew.
-#[derive(Debug, thiserror::Error)]
-pub enum ResealError {
-    /// The disk refused.
-    #[error("the log or the snapshot could not be written")]
-    Io(#[from] io::Error),
-    /// Consensus stopped.
-    #[error("the replica stopped")]
-    Stopped(#[from] Fatal),
-}
-
-impl From<RaftFatal<TypeConfig>> for ResealError {
-    fn from(error: RaftFatal<TypeConfig>) -> Self {
-        ResealError::Stopped(fatal(&error))
-    }
-}
 
 impl Replica {
     /// Call it after the store's data keys were renewed. When it returns, the former key opens nothing on disk any more,
@@ -39,25 +21,25 @@ impl Replica {
     /// quorum; bound it, and call it again: each step may be done twice.
     ///
     /// # Errors
-    /// [`ResealError`]; the former key may still be needed then.
-    pub async fn reseal(&self) -> Result<(), ResealError> {
-        let keeper = &self.0.keeper;
+    /// Where the disk refuses or the replica stops; the former key may still be needed then.
+    pub async fn reseal(&self) -> io::Result<()> {
+        let (keeper, trigger) = (&self.0.keeper, self.0.raft.trigger());
         let log = self.log()?;
-        let first = keeper.blocking().run(move || log.begin_anew()).await?;
+        let first = keeper.blocking.run(move || log.begin_anew()).await?;
         keeper.reseal().await?;
         let last = self.members().last_log.unwrap_or(0);
         self.wait_applied(last).await;
         loop {
             let (covered, purged) = self.kept();
             if covered < last {
-                keeper.want();
-                self.0.raft.trigger().snapshot().await?;
+                keeper.wanted.store(true, Ordering::Relaxed);
+                trigger.snapshot().await.map_err(io::Error::other)?;
             } else if purged < last {
-                self.0.raft.trigger().purge_log(last).await?;
+                trigger.purge_log(last).await.map_err(io::Error::other)?;
             } else if self.log()?.oldest().await? >= first {
                 // What is out of use waits as a spare, with its old content.
                 let log = self.log()?;
-                if !keeper.blocking().run(move || log.remove_older(first)).await? {
+                if !keeper.blocking.run(move || log.remove_older(first)).await? {
                     return Ok(());
                 }
             }
@@ -73,8 +55,8 @@ impl Replica {
         (index(metrics.snapshot), index(metrics.purged))
     }
 
-    fn log(&self) -> Result<LogStore, Fatal> {
-        let log = self.0.log.lock().unwrap_or_else(PoisonError::into_inner);
-        log.clone().ok_or(Fatal::Stopped)
+    fn log(&self) -> io::Result<LogStore> {
+        let log = lock(&self.0.log).clone();
+        log.ok_or_else(|| io::Error::other(Fatal::Stopped))
     }
 }

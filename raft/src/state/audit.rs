@@ -82,7 +82,7 @@ impl AuditLog {
 
     /// Whether the node's access to the secret was recorded so short a time before `at` that it is not said again.
     pub(super) fn knows_access(&self, secret: Key, node: Key, at: i64) -> bool {
-        let quiet = i64::try_from(limits::AUDIT_ACCESS.as_millis()).unwrap_or(i64::MAX);
+        let quiet = crate::seam::millis(limits::AUDIT_ACCESS);
         // One that was recorded later than now says nothing: a clock that ran ahead once must not hide what comes after.
         self.accesses
             .get(&(secret, node))
@@ -110,23 +110,17 @@ impl AuditLog {
             self.requests.insert(request, record.sequence);
         }
         self.records.push_back(Arc::new(record));
-        while self.records.len() > limits::AUDIT_RECORDS {
-            let Some(oldest) = self.records.pop_front() else {
-                return;
-            };
+        if self.records.len() > limits::AUDIT_RECORDS
+            && let Some(oldest) = self.records.pop_front()
+        {
             self.forget(&oldest);
         }
     }
 
     fn forget(&mut self, oldest: &AuditRecord) {
-        let hash = oldest
-            .hash
-            .as_slice()
-            .try_into()
-            .expect("append and follow set it");
         self.anchor = Head {
             sequence: oldest.sequence,
-            hash,
+            hash: oldest.hash[..].try_into().expect("append and follow set it"),
         };
         if let Some(request) = request(oldest)
             && self.requests.get(&request) == Some(&oldest.sequence)
@@ -134,10 +128,7 @@ impl AuditLog {
             self.requests.remove(&request);
         }
         if let Some(pair) = access(oldest)
-            && self
-                .accesses
-                .get(&pair)
-                .is_some_and(|(_, newest)| *newest == oldest.sequence)
+            && self.accesses.get(&pair) == Some(&(oldest.at, oldest.sequence))
         {
             self.accesses.remove(&pair);
         }

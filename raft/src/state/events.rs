@@ -124,6 +124,13 @@ impl EventRing {
         }
     }
 
+    /// Forgets all events: the state is at `index` now, by a snapshot.
+    pub(crate) fn restart(&mut self, index: u64) {
+        if !planted(Bug::WatchSkipsSnapshot) {
+            *self = Self::new(index, self.capacity);
+        }
+    }
+
     /// Adds the events of one entry. Entries leave whole, so that nobody sees half of a transaction.
     pub fn push(&mut self, events: Vec<Event>) {
         self.events.extend(events.into_iter().map(Arc::new));
@@ -146,17 +153,10 @@ impl EventRing {
 
     /// All events above `index`, in order.
     pub fn since(&self, index: u64) -> Result<Vec<Arc<Event>>, Compacted> {
-        let from = match planted(Bug::WatchSkipsFirst) {
-            true => index + 1,
-            false => index,
-        };
-        if from < self.floor {
+        if index + u64::from(planted(Bug::WatchSkipsFirst)) < self.floor {
             return Err(Compacted { floor: self.floor });
         }
-        let told = match planted(Bug::WatchRepeatsEvent) {
-            true => index.saturating_sub(1),
-            false => index,
-        };
+        let told = index.saturating_sub(planted(Bug::WatchRepeatsEvent).into());
         let start = self.events.partition_point(|event| event.index <= told);
         Ok(self.events.range(start..).cloned().collect())
     }

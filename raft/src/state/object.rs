@@ -1,6 +1,7 @@
 //! Typed looks at the state: an object under its id, all of a kind, those that refer to another.
 
 use bulkhead_proto::object::{Key, Reference, Stored};
+use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{Cluster, Image, Kind, Meta, Node, Object, Secret, Service, Task, Ticket, Volume};
 use bulkhead_proto::{ImageId, KeyId, NodeId, SecretId, ServiceId, TaskId, TicketId, VolumeId};
 
@@ -8,8 +9,7 @@ use super::State;
 
 /// The object's key, if its id has the length of one.
 pub(super) fn key(object: &Object) -> Option<Key> {
-    let any = object.object.as_ref()?;
-    Key::parse(any.kind(), any.id())
+    object.object.as_ref()?.key()
 }
 
 pub(super) fn name(object: &Object) -> Option<&str> {
@@ -20,11 +20,8 @@ pub(super) fn meta(object: &Object) -> Option<&Meta> {
     object.object.as_ref()?.meta()
 }
 
-fn mentions(object: &Object) -> Vec<Reference<'_>> {
-    object
-        .object
-        .as_ref()
-        .map_or_else(Vec::new, |any| any.references())
+pub(super) fn mentions(object: &Object) -> Vec<Reference<'_>> {
+    object.object.as_ref().map_or_else(Vec::new, Any::references)
 }
 
 /// The objects that this one refers to.
@@ -37,11 +34,6 @@ pub(super) fn references(object: &Object) -> Vec<Key> {
 pub(super) fn needs(object: &Object, target: Key) -> bool {
     let of_target = |it: &Reference<'_>| it.kind == target.kind() && it.id == target.id();
     mentions(object).iter().any(|it| it.needed && of_target(it))
-}
-
-/// Whether every id that the object refers to has the length of an id.
-pub(super) fn references_well_formed(object: &Object) -> bool {
-    mentions(object).iter().all(|it| it.id.len() == 16)
 }
 
 macro_rules! looks {
@@ -100,16 +92,7 @@ impl State {
 
     /// The same from this id on; from the first where it is none.
     pub fn users_from<T: Stored>(&self, target: Key, id: &[u8]) -> impl Iterator<Item = &T> {
-        self.referrers_from(target, from::<T>(id))
-            .filter_map(|object| T::of(object))
+        let first = Key::parse(T::KIND, id).unwrap_or(Key::first(T::KIND));
+        self.referrers_from(target, first).filter_map(|it| T::of(it))
     }
-
-    /// All objects of this kind from this id on; from the first where it is none.
-    pub fn all_from<T: Stored>(&self, id: &[u8]) -> impl Iterator<Item = &T> {
-        self.list_from(from::<T>(id)).filter_map(|object| T::of(object))
-    }
-}
-
-fn from<T: Stored>(id: &[u8]) -> Key {
-    Key::parse(T::KIND, id).unwrap_or(Key::first(T::KIND))
 }
