@@ -43,14 +43,10 @@ pub(crate) fn from_vote(vote: &Vote) -> Option<LeaderVote> {
 
 /// A vote that is not there reads as that of nobody, in a term before the first.
 pub(crate) fn to_vote(vote: Option<LeaderVote>) -> Vote {
-    let LeaderVote {
-        term,
-        member,
-        committed,
-    } = vote.unwrap_or_default();
-    match committed {
-        true => Vote::new_committed(term, member),
-        false => Vote::new(term, member),
+    let vote = vote.unwrap_or_default();
+    match vote.committed {
+        true => Vote::new_committed(vote.term, vote.member),
+        false => Vote::new(vote.term, vote.member),
     }
 }
 

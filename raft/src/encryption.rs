@@ -34,15 +34,15 @@ pub(crate) const TAG_BYTES: usize = 16;
 /// Bytes of content that a frame holds at most: a transaction and its envelope fit many times over.
 const CONTENT_BYTES: usize = 8 << 20;
 
-/// What a frame is part of.
+/// What a frame is part of. The numbers are part of the format on disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Part {
     /// What says whose store this is.
-    Header,
+    Header = 1,
     /// The Raft log.
-    Log,
+    Log = 2,
     /// A snapshot.
-    Snapshot,
+    Snapshot = 3,
 }
 
 /// Where a frame stands.
@@ -117,22 +117,18 @@ impl<'a> Frame<'a> {
     /// [`FrameError`].
     pub fn read(part: Part, bytes: &'a [u8]) -> Result<Self, FrameError> {
         let bytes = bytes.get(..Self::whole_bytes(bytes)?).ok_or(FrameError::CutOff)?;
-        let (mut number, mut previous) = ([0; 8], [0; TAG_BYTES]);
-        number.copy_from_slice(&bytes[4..12]);
-        previous.copy_from_slice(&bytes[12..PLACE_BYTES]);
         let place = Place {
             part,
-            number: u64::from_le_bytes(number),
-            previous,
+            number: u64::from_le_bytes(bytes[4..12].try_into().expect("eight bytes")),
+            previous: bytes[12..PLACE_BYTES].try_into().expect("the length of a tag"),
         };
         Ok(Self { place, bytes })
     }
 
     /// Where the next one stands.
     pub(crate) fn next(&self) -> Place {
-        let mut tag = [0; TAG_BYTES];
-        tag.copy_from_slice(&self.bytes[self.bytes.len() - TAG_BYTES..]);
-        self.place.after(tag)
+        let tag = self.bytes.last_chunk().expect("a frame ends with its tag");
+        self.place.after(*tag)
     }
 }
 
@@ -248,20 +244,8 @@ impl Sealing {
 
     /// What a frame's tag vouches for beside its content: fixed fields in a fixed order, so no two places read the same.
     fn bound(&self, part: Part, stands: &[u8]) -> Vec<u8> {
-        let part = match part {
-            Part::Header => 1,
-            Part::Log => 2,
-            Part::Snapshot => 3,
-        };
-        let epoch = self.cluster_epoch.to_le_bytes();
-        [
-            &self.store[..],
-            &epoch,
-            &self.member.to_le_bytes(),
-            &[part],
-            stands,
-        ]
-        .concat()
+        let (epoch, member) = (self.cluster_epoch.to_le_bytes(), self.member.to_le_bytes());
+        [&self.store[..], &epoch, &member, &[part as u8], stands].concat()
     }
 }
 

@@ -10,7 +10,7 @@ use prost::Message as _;
 use super::files::{BLOCK_BYTES, Mark, Spares, header, segment_name};
 use super::view::{FrameRef, end, stands};
 use super::{Durable, WriteError};
-use crate::encryption::{HEADER_BYTES, Place, TAG_BYTES};
+use crate::encryption::{HEADER_BYTES, Part, Place, TAG_BYTES};
 use crate::file_system::{File, Lock};
 use crate::store::Store;
 use bulkhead_proto::planted::{Bug, planted};
@@ -25,10 +25,8 @@ pub(super) struct Held {
     pub(super) end: u64,
 }
 
-pub(super) struct Disk {
-    pub(super) store: Store,
-    pub(super) mark: Mark,
-    pub(super) spares: Arc<Spares>,
+/// Where the log ends: recovery finds it by reading each frame, and each write moves it on in the same way.
+pub(super) struct Tail {
     /// Segments in use, oldest first; frames go to the last.
     pub(super) held: VecDeque<Held>,
     /// Where the next frame goes in the last segment.
@@ -37,7 +35,59 @@ pub(super) struct Disk {
     pub(super) next: Place,
     /// How the log stands after all that was written.
     pub(super) state: LogRecord,
-    /// What of it others may be told.
+}
+
+impl Tail {
+    /// That of a log without a frame.
+    pub(super) fn new() -> Self {
+        Self {
+            held: VecDeque::new(),
+            offset: 0,
+            next: Place::first(Part::Log),
+            state: LogRecord::default(),
+        }
+    }
+
+    /// The next frame is the first of this segment.
+    pub(super) fn begin(&mut self, file: Box<dyn File>) {
+        let (name, file) = (self.next.number, file.into());
+        self.held.push_back(Held { name, file, end: 0 });
+        self.offset = 0;
+    }
+
+    /// The segment that frames go to.
+    pub(super) fn segment(&self) -> &Held {
+        self.held.back().expect("a segment was begun")
+    }
+
+    /// Moves past the frame of a record, which has so many bytes and is followed by `next`; gives where that frame stands.
+    pub(super) fn pass(&mut self, record: &LogRecord, bytes: usize, next: Place) -> FrameRef {
+        self.state = stands(record);
+        let held = self.held.back_mut().expect("a segment was begun");
+        let first = record.entries.first().and_then(|entry| entry.id);
+        let cut = end(record.previous);
+        let at = FrameRef {
+            cut,
+            first: first.map_or(cut, |first| first.index),
+            end: end(self.state.previous),
+            segment: held.name,
+            file: held.file.clone(),
+            offset: self.offset,
+            bytes,
+        };
+        held.end = held.end.max(at.end);
+        self.offset += bytes.next_multiple_of(BLOCK_BYTES) as u64;
+        self.next = next;
+        at
+    }
+}
+
+pub(super) struct Disk {
+    pub(super) store: Store,
+    pub(super) mark: Mark,
+    pub(super) spares: Arc<Spares>,
+    pub(super) tail: Tail,
+    /// What of the log others may be told.
     pub(super) durable: Durable,
     pub(super) _lock: Box<dyn Lock>,
 }
@@ -49,94 +99,72 @@ impl Disk {
         let needed = HEADER_BYTES + record.encoded_len() + TAG_BYTES;
         let needed = needed.next_multiple_of(BLOCK_BYTES) as u64;
         // A frame larger than a segment gets one of its own, which grows.
-        if self.offset > 0 && self.offset + needed > self.store.log.segment_bytes {
+        if self.tail.offset > 0 && self.tail.offset + needed > self.store.log.segment_bytes {
             self.rotate()?;
         }
-        let at = self.put(record)?;
-        Ok((at, self.retired()))
+        Ok((self.put(record)?, self.retired()))
     }
 
     /// Whether the last segment is so full that the next one should be made ready.
     pub(super) fn wants_spare(&self) -> bool {
-        self.offset > self.store.log.segment_bytes / 2 && self.spares.is_empty()
+        self.tail.offset > self.store.log.segment_bytes / 2 && self.spares.is_empty()
     }
 
     /// Takes from the list the segments whose entries are all purged. That they are is durable: these may go.
     pub(super) fn retired(&mut self) -> Vec<Held> {
-        let live = end(self.state.purged);
-        let held = self.held.iter().take(self.held.len() - 1);
-        let retired = held.take_while(|held| held.end <= live).count();
-        self.held.drain(..retired).collect()
+        let (live, held) = (end(self.tail.state.purged), &mut self.tail.held);
+        let older = held.iter().take(held.len() - 1);
+        let retired = older.take_while(|held| held.end <= live).count();
+        held.drain(..retired).collect()
     }
 
     /// Begins a segment, and the header, under the present data key: what is sealed under the former one is then in older
     /// segments alone. Gives the new one's name.
     pub(super) fn begin_anew(&mut self) -> Result<u64, WriteError> {
-        let name = self.next.number;
-        self.spares
-            .discard()
-            .and_then(|()| header::write(&self.store))
-            .map_err(|error| self.failed(name, error))?;
+        let name = self.tail.next.number;
+        let begun = self.spares.discard().and_then(|()| header::write(&self.store));
+        begun.map_err(|error| self.failed(name, error))?;
         self.rotate()?;
-        let state = self.state.clone();
-        self.put(&state)?;
+        self.put(&self.tail.state.clone())?;
         Ok(name)
     }
 
     fn rotate(&mut self) -> Result<(), WriteError> {
-        let name = self.next.number;
+        let name = self.tail.next.number;
         let file = self.spares.take(name).map_err(|error| self.failed(name, error))?;
-        self.held.push_back(Held {
-            name,
-            file: file.into(),
-            end: 0,
-        });
-        self.offset = 0;
+        self.tail.begin(file);
         Ok(())
     }
 
     fn put(&mut self, record: &LogRecord) -> Result<FrameRef, WriteError> {
-        let held = self.held.back().expect("a store has a segment to write to");
-        let (segment, file) = (held.name, held.file.clone());
-        let written = self.put_frame(&*file, record);
-        let (bytes, next) = written.map_err(|error| self.failed(segment, error))?;
-        let at = FrameRef::new(record, segment, file, self.offset, bytes);
-        self.offset += bytes.next_multiple_of(BLOCK_BYTES) as u64;
-        self.next = next;
-        self.state = stands(record);
-        self.durable.set(&self.state);
-        if let Some(held) = self.held.back_mut() {
-            held.end = held.end.max(at.end);
-        }
+        let written = self.put_frame(record);
+        let (bytes, next) = written.map_err(|error| self.failed(self.tail.segment().name, error))?;
+        let at = self.tail.pass(record, bytes, next);
+        self.durable.set(&self.tail.state);
         Ok(at)
     }
 
     /// Writes a frame, flushes and marks it; its length, and where the next one stands.
-    fn put_frame(&self, file: &dyn File, record: &LogRecord) -> io::Result<(usize, Place)> {
+    fn put_frame(&self, record: &LogRecord) -> io::Result<(usize, Place)> {
+        let (store, place, file) = (&self.store, self.tail.next, &self.tail.segment().file);
+        let forgetful = planted(Bug::ForgetsVote).then(|| LogRecord {
+            vote: None,
+            ..record.clone()
+        });
         let mut buffer = Vec::with_capacity(HEADER_BYTES + record.encoded_len() + TAG_BYTES + BLOCK_BYTES);
         buffer.resize(HEADER_BYTES, 0);
-        match planted(Bug::ForgetsVote) {
-            true => LogRecord {
-                vote: None,
-                ..record.clone()
-            }
-            .encode(&mut buffer)?,
-            false => record.encode(&mut buffer)?,
-        }
-        let next = self
-            .store
-            .sealing
-            .seal(&*self.store.entropy, self.next, &mut buffer)?;
+        forgetful.as_ref().unwrap_or(record).encode(&mut buffer)?;
+        let next = store.sealing.seal(&*store.entropy, place, &mut buffer)?;
         let bytes = buffer.len();
         buffer.resize(bytes.next_multiple_of(BLOCK_BYTES), 0);
         if planted(Bug::MarksBeforeFlush) {
-            let _too_early = self.mark.set(self.next.number);
+            let _too_early = self.mark.set(place.number);
         }
-        file.write_all_at(&buffer, self.offset)?;
+        file.write_all_at(&buffer, self.tail.offset)?;
         if !planted(Bug::SkipsFlush) {
             file.sync_data()?;
         }
-        self.mark.set(self.next.number)?;
+        self.mark.set(place.number)?;
         Ok((bytes, next))
     }
 

@@ -8,12 +8,12 @@
 //! ```
 
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Mutex;
 
 use super::OpenError;
 use super::disk::Held;
-use crate::file_system::{File, FileSystem, OpenMode, read_file, replace_file};
+use crate::file_system::{File, OpenMode, read_file, replace_file};
+use crate::lock;
 use crate::store::Store;
 use bulkhead_proto::planted::{Bug, planted};
 
@@ -42,15 +42,13 @@ fn spare_of(name: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_prefix(SPARE)?, 16).ok()
 }
 
-/// A new file of zeros, durable but for its name.
-pub(super) fn preallocate(fs: &dyn FileSystem, path: &Path, bytes: u64) -> io::Result<Box<dyn File>> {
-    let file = fs.open(path, OpenMode::CreateNew)?;
-    let zeros = vec![0; ZERO_BYTES];
-    let mut at = 0;
-    while at < bytes {
+/// A new segment of zeros, durable but for its name.
+pub(super) fn preallocate(store: &Store, name: &str) -> io::Result<Box<dyn File>> {
+    let file = store.fs.open(&store.folder.join(name), OpenMode::CreateNew)?;
+    let (zeros, bytes) = (vec![0; ZERO_BYTES], store.log.segment_bytes);
+    for at in (0..bytes).step_by(ZERO_BYTES) {
         let left = usize::try_from(bytes - at).unwrap_or(ZERO_BYTES).min(ZERO_BYTES);
         file.write_all_at(&zeros[..left], at)?;
-        at += left as u64;
     }
     file.sync_data()?;
     Ok(file)
@@ -83,9 +81,8 @@ pub(super) mod header {
     pub(in super::super) fn check(store: &Store) -> Result<bool, OpenError> {
         let file = store.folder.join(STORE);
         let content = match read_file(&*store.fs, &file, 4096) {
-            Ok(content) => content,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            Err(source) => return Err(OpenError::io(&file, source)),
+            read => read.map_err(OpenError::io(&file))?,
         };
         let ids = ids(store);
         let whole = content.split_last_chunk::<4>();
@@ -142,11 +139,9 @@ impl Mark {
         let damaged = || OpenError::damaged(&path, 0, "the mark of what was acknowledged is damaged");
         let file = file.map_err(|source| match source.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof => damaged(),
-            _ => OpenError::io(&path, source),
+            _ => OpenError::io(&path)(source),
         })?;
-        let mut number = [0; 8];
-        number.copy_from_slice(&bytes[4..12]);
-        let sequence = u64::from_le_bytes(number);
+        let sequence = u64::from_le_bytes(bytes[4..12].try_into().expect("eight bytes"));
         let store = store.sealing.store;
         match bytes == Self::encode(&store, sequence) {
             true => Ok((Self { file, store }, sequence)),
@@ -166,52 +161,34 @@ impl Mark {
 /// The folder's segments that are in no use: one is kept ready for the next rotation.
 #[derive(Debug)]
 pub(super) struct Spares {
-    fs: Arc<dyn FileSystem>,
-    folder: PathBuf,
-    segment_bytes: u64,
+    pub(super) store: Store,
     ready: Mutex<Option<String>>,
 }
 
 impl Spares {
     pub(super) fn new(store: &Store) -> Self {
-        Self {
-            fs: store.fs.clone(),
-            folder: store.folder.clone(),
-            segment_bytes: store.log.segment_bytes,
-            ready: Mutex::default(),
-        }
-    }
-
-    fn ready(&self) -> std::sync::MutexGuard<'_, Option<String>> {
-        self.ready.lock().unwrap_or_else(PoisonError::into_inner)
+        let (store, ready) = (store.clone(), Mutex::default());
+        Self { store, ready }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.ready().is_none()
+        lock(&self.ready).is_none()
     }
 
     /// A segment under its name, durably named: a spare where there is one, else a new one.
     pub(super) fn take(&self, sequence: u64) -> io::Result<Box<dyn File>> {
-        let path = self.folder.join(segment_name(sequence));
-        let file = match self.take_spare(&path)? {
-            true => self.fs.open(&path, OpenMode::Write)?,
-            false => preallocate(&*self.fs, &path, self.segment_bytes)?,
+        let (store, name) = (&self.store, segment_name(sequence));
+        let spare = lock(&self.ready).take();
+        let file = match spare {
+            Some(spare) if self.rename(&spare, &name)? => {
+                store.fs.open(&store.folder.join(name), OpenMode::Write)?
+            }
+            _ => preallocate(store, &name)?,
         };
         if !planted(Bug::SkipsSegmentFolderFlush) {
-            self.fs.sync_directory(&self.folder)?;
+            self.sync_folder()?;
         }
         Ok(file)
-    }
-
-    /// Gives a spare this name; false where there is none. One that was removed for its age, beside this, is none.
-    fn take_spare(&self, path: &Path) -> io::Result<bool> {
-        let Some(spare) = self.ready().take() else {
-            return Ok(false);
-        };
-        match self.fs.rename(&self.folder.join(spare), path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            renamed => renamed.map(|()| true),
-        }
     }
 
     /// Makes a spare if there is none.
@@ -220,68 +197,68 @@ impl Spares {
             return Ok(());
         }
         let name = format!("{SPARE}{number:016x}");
-        let path = self.folder.join(&name);
-        if let Err(error) = preallocate(&*self.fs, &path, self.segment_bytes) {
-            let _ = self.fs.unlink(&path); // what is left of it goes at the next start
+        if let Err(error) = preallocate(&self.store, &name) {
+            let _ = self.store.unlink(&name); // what is left of it goes at the next start
             return Err(error);
         }
-        self.fs.sync_directory(&self.folder)?;
-        *self.ready() = Some(name);
+        self.sync_folder()?;
+        *lock(&self.ready) = Some(name);
         Ok(())
     }
 
     /// Removes what waits for its next use, whoever left it: its old content may be sealed under a key that is to be forgotten.
     pub(super) fn discard(&self) -> io::Result<()> {
-        *self.ready() = None;
-        let names = self.fs.list(&self.folder)?;
+        *lock(&self.ready) = None;
+        let names = self.store.fs.list(&self.store.folder)?;
         let mut spares = names.iter().filter(|name| name.starts_with(SPARE));
-        spares.try_for_each(|name| self.unlink(name))?;
-        self.fs.sync_directory(&self.folder)
+        spares.try_for_each(|name| self.store.unlink(name))?;
+        self.sync_folder()
     }
 
     /// Removes every segment and spare that is older than a frame, in use or not; whether there was one. Nothing that is in
     /// use may be that old.
     pub(super) fn remove_older(&self, first: u64) -> io::Result<bool> {
-        let is_older = |name: &String| segment_of(name).or(spare_of(name)).is_some_and(|it| it < first);
-        let older: Vec<String> = self.fs.list(&self.folder)?.into_iter().filter(is_older).collect();
-        self.ready().take_if(|name| older.contains(name));
-        for name in &older {
-            self.unlink(name)?; // one that became a spare beside this is found by the next look
-        }
+        let mut older = self.store.fs.list(&self.store.folder)?;
+        older.retain(|name| segment_of(name).or(spare_of(name)).is_some_and(|it| it < first));
+        lock(&self.ready).take_if(|name| older.contains(name));
+        // One that became a spare beside this is found by the next look.
+        older.iter().try_for_each(|name| self.store.unlink(name))?;
         if !older.is_empty() {
-            self.fs.sync_directory(&self.folder)?;
+            self.sync_folder()?;
         }
         Ok(!older.is_empty())
-    }
-
-    fn unlink(&self, name: &str) -> io::Result<()> {
-        match self.fs.unlink(&self.folder.join(name)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
     }
 
     /// Takes segments out of use, oldest first: a crash in between leaves the newer ones.
     pub(super) fn retire(&self, segments: &[Held]) -> io::Result<()> {
         let mut spare = None;
         for Held { name, file, .. } in segments {
-            let (name, path) = (*name, self.folder.join(segment_name(*name)));
-            let whole = file.len()? == self.segment_bytes;
+            let whole = file.len()? == self.store.log.segment_bytes;
             if whole && spare.is_none() && self.is_empty() {
-                let name = format!("{SPARE}{name:016x}");
-                match self.fs.rename(&path, &self.folder.join(&name)) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => {} // removed for its age, beside this
-                    renamed => spare = renamed.map(|()| Some(name))?,
-                }
+                let idle = format!("{SPARE}{name:016x}");
+                spare = self.rename(&segment_name(*name), &idle)?.then_some(idle);
             } else {
-                self.unlink(&segment_name(name))?;
+                self.store.unlink(&segment_name(*name))?;
             }
         }
-        self.fs.sync_directory(&self.folder)?;
+        self.sync_folder()?;
         if spare.is_some() {
-            *self.ready() = spare; // only now: a rename that is not durable yet must not be followed by another
+            *lock(&self.ready) = spare; // only now: a rename that is not durable yet must not be followed by another
         }
         Ok(())
+    }
+
+    /// False where the file is not there: it was removed for its age meanwhile.
+    fn rename(&self, from: &str, to: &str) -> io::Result<bool> {
+        let Store { fs, folder, .. } = &self.store;
+        match fs.rename(&folder.join(from), &folder.join(to)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            renamed => renamed.map(|()| true),
+        }
+    }
+
+    fn sync_folder(&self) -> io::Result<()> {
+        self.store.fs.sync_directory(&self.store.folder)
     }
 }
 

@@ -16,7 +16,7 @@ use std::fmt;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bulkhead_proto::wire::{LogRecord, StoreMark};
 use futures::future::BoxFuture;
@@ -24,10 +24,11 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _, future, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 
+use crate::lock;
 use crate::store::Store;
 use crate::type_config::{Entry, LogId, TypeConfig, Vote};
 use bulkhead_proto::planted::{Bug, planted};
-use writer::{Guard, Queue, Shared};
+use writer::{Guard, Shared};
 
 /// Bytes of entries that one read for replication gives; a batch of them is one message of at most 4 MiB.
 pub const READ_BYTES: usize = 1 << 20;
@@ -87,17 +88,14 @@ pub(crate) struct Durable(Arc<Mutex<StoreMark>>);
 
 impl Durable {
     pub(crate) fn now(&self) -> StoreMark {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.0)
     }
 
     /// How a log stands that is on disk.
     pub(crate) fn set(&self, record: &LogRecord) {
-        let (vote, last) = (
-            record.vote.unwrap_or_default(),
-            record.previous.unwrap_or_default(),
-        );
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = StoreMark {
-            vote_term: vote.term,
+        let last = record.previous.unwrap_or_default();
+        *lock(&self.0) = StoreMark {
+            vote_term: record.vote.unwrap_or_default().term,
             last_term: last.term,
             last_index: last.index,
             ..StoreMark::default()
@@ -162,11 +160,10 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    fn io(file: &Path, source: io::Error) -> Self {
-        OpenError::Io {
-            file: file.to_owned(),
-            source,
-        }
+    /// For `map_err`: the disk refused something about this file or folder.
+    fn io(file: &Path) -> impl FnOnce(io::Error) -> Self {
+        let file = file.to_owned();
+        |source| OpenError::Io { file, source }
     }
 
     fn damaged(file: &Path, offset: u64, what: impl Into<String>) -> Self {
@@ -195,9 +192,7 @@ impl WriteError {
 
 /// The log of one member. Clones share it; the last one to go ends its writer and lets go of the folder.
 #[derive(Clone)]
-pub struct LogStore {
-    guard: Arc<Guard>,
-}
+pub struct LogStore(Arc<Guard>);
 
 impl fmt::Debug for LogStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -212,27 +207,12 @@ impl LogStore {
     /// [`OpenError`]; nothing was changed but a store that was being made.
     pub fn open(store: &Store) -> Result<Self, OpenError> {
         let (disk, view) = recovery::open(store)?;
-        let guard = Guard::start(disk, view).map_err(|source| OpenError::io(&store.folder, source))?;
-        Ok(Self {
-            guard: Arc::new(guard),
-        })
+        let guard = Guard::start(disk, view).map_err(OpenError::io(&store.folder))?;
+        Ok(Self(Arc::new(guard)))
     }
 
     fn shared(&self) -> &Shared {
-        &self.guard.shared
-    }
-
-    fn follow(&self, start: u64, end: u64) -> impl Stream<Item = io::Result<Entry>> + Send + 'static {
-        let store = self.clone();
-        let chunks = stream::try_unfold(start, move |at| {
-            let chunk = store.read(at, end, READ_BYTES);
-            let next = chunk.map(|chunk| {
-                let next = chunk.last().map(|last| last.log_id.index + 1);
-                next.map(|next| (stream::iter(chunk.into_iter().map(Ok)), next))
-            });
-            future::ready(next)
-        });
-        chunks.try_flatten().boxed()
+        &self.0.shared
     }
 }
 
@@ -269,7 +249,14 @@ impl RaftLogReader<TypeConfig> for LogStore {
         RB: RangeBounds<u64> + Clone + fmt::Debug + OptionalSend,
     {
         let (start, end) = bounds(&range);
-        self.follow(start, end)
+        let store = self.clone();
+        let chunks = stream::try_unfold(start, move |at| {
+            future::ready(store.read(at, end, READ_BYTES).map(|chunk| {
+                let next = chunk.last()?.log_id.index + 1;
+                Some((stream::iter(chunk.into_iter().map(Ok)), next))
+            }))
+        });
+        chunks.try_flatten().boxed()
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
@@ -297,12 +284,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let vote = *vote;
-        let vote = move |queue: &mut Queue| {
-            queue.vote(vote);
-            Ok(())
-        };
-        self.change(vote).await
+        self.shared().queue()?.view.now.vote = Some(*vote);
+        self.flushed().await
     }
 
     /// Rides in the next frame.
@@ -336,7 +319,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
-        self.change(move |queue| queue.truncate_after(last_log_id)).await
+        self.shared().queue()?.truncate_after(last_log_id)?;
+        self.flushed().await
     }
 
     /// Rides in the next frame; the disk space comes back after that one.

@@ -8,7 +8,6 @@
 //! Damage in what was purged is harmless and not looked for: reading starts at the newest run of segments without a
 //! gap. `docs/decisions/0004-torn-or-damaged.md` has the one case that remains.
 
-use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -16,9 +15,9 @@ use std::sync::Arc;
 use bulkhead_proto::wire::LogRecord;
 use prost::Message as _;
 
-use super::disk::{Disk, Held};
+use super::disk::{Disk, Tail};
 use super::files::{self, BLOCK_BYTES, MARK, Mark, STORE, Spares, header, segment_name, segment_of};
-use super::view::{FrameRef, View, after, end, stands};
+use super::view::{View, after, end};
 use super::{Durable, OpenError};
 use crate::encoding::{Malformed, to_id};
 use crate::encryption::{Frame, FrameError, HEADER_BYTES, Part, Place};
@@ -32,16 +31,12 @@ const SEGMENT_BYTES_MAX: u64 = 64 << 20;
 /// Opens the store in a folder, or makes it if the folder holds none.
 pub(super) fn open(store: &Store) -> Result<(Disk, View), OpenError> {
     let (fs, folder) = (&*store.fs, &*store.folder);
-    let io = |path: &Path| {
-        let path = path.to_owned();
-        move |source| OpenError::io(&path, source)
-    };
-    fs.create_directory(folder).map_err(io(folder))?;
+    fs.create_directory(folder).map_err(OpenError::io(folder))?;
     let lock = fs.lock(folder).map_err(|source| match source.kind() {
         io::ErrorKind::WouldBlock => OpenError::Locked {
             folder: folder.to_owned(),
         },
-        _ => OpenError::io(folder, source),
+        _ => OpenError::io(folder)(source),
     })?;
     if !header::check(store)? {
         refuse_remains(store)?;
@@ -50,10 +45,10 @@ pub(super) fn open(store: &Store) -> Result<(Disk, View), OpenError> {
                 folder: folder.to_owned(),
             });
         }
-        create(store).map_err(io(folder))?;
+        create(store).map_err(OpenError::io(folder))?;
     }
     let (mark, acknowledged) = Mark::open(store)?;
-    let names = fs.list(folder).map_err(io(folder))?;
+    let names = fs.list(folder).map_err(OpenError::io(folder))?;
     let mut scan = Scan::new(store);
     let mut contents = Vec::new(); // behind the log's end: read again for later frames
     for segment in names.iter().filter_map(|name| segment_of(name)) {
@@ -62,34 +57,31 @@ pub(super) fn open(store: &Store) -> Result<(Disk, View), OpenError> {
         if scan.read(segment, file, &bytes) {
             contents.clear();
         }
-        contents.push((segment, bytes));
+        contents.push(bytes);
     }
     scan.check(acknowledged, &contents)?;
     drop(contents);
 
     for name in &scan.stale {
         let path = folder.join(segment_name(*name));
-        fs.unlink(&path).map_err(io(&path))?;
+        fs.unlink(&path).map_err(OpenError::io(&path))?;
     }
     let spares = Spares::new(store);
-    spares.discard().map_err(io(folder))?;
+    spares.discard().map_err(OpenError::io(folder))?;
     let durable = Durable::default();
-    durable.set(&scan.state);
+    durable.set(&scan.tail.state);
     let mut disk = Disk {
         store: store.clone(),
         mark,
         spares: Arc::new(spares),
-        held: scan.held,
-        offset: scan.offset,
-        next: scan.next,
-        state: scan.state,
+        tail: scan.tail,
         durable,
         _lock: lock,
     };
-    make_tail_durable(&disk, scan.tail).map_err(io(folder))?;
+    make_tail_durable(&disk, scan.last).map_err(OpenError::io(folder))?;
     let retired = disk.retired();
     if !retired.is_empty() {
-        disk.spares.retire(&retired).map_err(io(folder))?;
+        disk.spares.retire(&retired).map_err(OpenError::io(folder))?;
     }
     Ok((disk, scan.view))
 }
@@ -97,28 +89,29 @@ pub(super) fn open(store: &Store) -> Result<(Disk, View), OpenError> {
 /// Writes the last frame once more and flushes it. A killed program, or one whose flush failed, may have left it in
 /// memory only; from here on it counts as acknowledged.
 fn make_tail_durable(disk: &Disk, (offset, bytes): (u64, usize)) -> io::Result<()> {
-    let held = disk.held.back().expect("a store has a segment");
+    let held = disk.tail.segment();
     let mut frame = vec![0; bytes];
     held.file.read_exact_at(&mut frame, offset)?;
     frame.resize(bytes.next_multiple_of(BLOCK_BYTES), 0);
     held.file.write_all_at(&frame, offset)?;
     held.file.sync_data()?;
-    disk.mark.set(disk.next.number - 1)
+    disk.mark.set(disk.tail.next.number - 1)
 }
 
 /// A folder without a header is one in which making a store did not end: it must not hold anything acknowledged.
 fn refuse_remains(store: &Store) -> Result<(), OpenError> {
     let (fs, folder) = (&*store.fs, &store.folder);
-    let names = fs.list(folder).map_err(|source| OpenError::io(folder, source))?;
+    let names = fs.list(folder).map_err(OpenError::io(folder))?;
     if !names.iter().any(|name| name == MARK) {
         return Ok(());
     }
+    let header = folder.join(STORE);
     match Mark::open(store) {
         // A crash can keep the mark's name and lose its first content; one that was used is not all zeros.
         Err(OpenError::Damaged { .. }) if blank(fs, &folder.join(MARK)) => Ok(()),
         Ok((_, 0)) => Ok(()),
         Ok(_) => Err(OpenError::damaged(
-            &folder.join(STORE),
+            &header,
             0,
             "it is missing, yet there is a log",
         )),
@@ -139,8 +132,7 @@ fn create(store: &Store) -> io::Result<()> {
     }
     Mark::create(store)?;
     let first = Place::first(Part::Log);
-    let path = folder.join(segment_name(first.number));
-    let file = files::preallocate(fs, &path, store.log.segment_bytes)?;
+    let file = files::preallocate(store, &segment_name(first.number))?;
     let mut empty = vec![0; HEADER_BYTES];
     store.sealing.seal(&*store.entropy, first, &mut empty)?;
     file.write_all_at(&empty, 0)?;
@@ -149,20 +141,16 @@ fn create(store: &Store) -> io::Result<()> {
     header::write(store)
 }
 
-fn read_segment(fs: &dyn FileSystem, path: &Path) -> Result<(Arc<dyn File>, Vec<u8>), OpenError> {
-    let io = |source| OpenError::io(path, source);
-    let file = fs.open(path, OpenMode::Write).map_err(io)?;
-    let bytes = file.len().map_err(io)?;
+fn read_segment(fs: &dyn FileSystem, path: &Path) -> Result<(Box<dyn File>, Vec<u8>), OpenError> {
+    let file = fs.open(path, OpenMode::Write).map_err(OpenError::io(path))?;
+    let bytes = file.len().map_err(OpenError::io(path))?;
     if bytes > SEGMENT_BYTES_MAX {
-        return Err(OpenError::damaged(
-            path,
-            SEGMENT_BYTES_MAX,
-            "no segment is that large",
-        ));
+        let what = "no segment is that large";
+        return Err(OpenError::damaged(path, SEGMENT_BYTES_MAX, what));
     }
     let mut content = vec![0; usize::try_from(bytes).unwrap_or(0)];
-    file.read_exact_at(&mut content, 0).map_err(io)?;
-    Ok((file.into(), content))
+    file.read_exact_at(&mut content, 0).map_err(OpenError::io(path))?;
+    Ok((file, content))
 }
 
 /// Why a frame is not the next one.
@@ -185,15 +173,11 @@ type Stopped = (u64, u64, Stop);
 struct Scan<'a> {
     store: &'a Store,
     view: View,
-    state: LogRecord,
-    held: VecDeque<Held>,
+    tail: Tail,
     /// Segments that are not part of the log.
     stale: Vec<u64>,
     /// Where in the last segment the last frame stands, and its length.
-    tail: (u64, usize),
-    /// Where in it the next one would stand.
-    offset: u64,
-    next: Place,
+    last: (u64, usize),
     /// Entries below this index stand before the first segment that was read.
     before: u64,
     /// Why no more was read.
@@ -204,42 +188,35 @@ struct Scan<'a> {
 
 impl<'a> Scan<'a> {
     fn new(store: &'a Store) -> Self {
-        let next = Place::first(Part::Log);
+        let tail = Tail::new();
+        let missing = (tail.next.number, 0, Stop::Missing);
         Self {
             store,
             view: View::default(),
-            state: LogRecord::default(),
-            held: VecDeque::new(),
+            tail,
             stale: Vec::new(),
-            tail: (0, 0),
-            offset: 0,
-            next,
+            last: (0, 0),
             before: 0,
-            stop: (next.number, 0, Stop::Missing),
-            gap: (next.number, 0, Stop::Missing),
+            stop: missing,
+            gap: missing,
         }
     }
 
     /// Reads one segment; false where it is no part of the log.
-    fn read(&mut self, segment: u64, file: Arc<dyn File>, bytes: &[u8]) -> bool {
+    fn read(&mut self, segment: u64, file: Box<dyn File>, bytes: &[u8]) -> bool {
         let begun = Frame::read(Part::Log, bytes).map_err(Stop::from);
         if let Err(stop) = begun.and_then(|frame| self.begin(segment, &frame)) {
-            if segment == self.next.number || self.held.is_empty() {
+            if segment == self.tail.next.number || self.tail.held.is_empty() {
                 self.stop = (segment, 0, stop);
             }
             self.stale.push(segment);
             return false;
         }
-        self.offset = 0;
-        self.held.push_back(Held {
-            name: segment,
-            file,
-            end: 0,
-        });
+        self.tail.begin(file);
         loop {
-            let at = usize::try_from(self.offset).unwrap_or(usize::MAX);
+            let at = usize::try_from(self.tail.offset).unwrap_or(usize::MAX);
             if let Err(stop) = self.frame(bytes.get(at..).unwrap_or_default()) {
-                self.stop = (segment, self.offset, stop);
+                self.stop = (segment, self.tail.offset, stop);
                 return true;
             }
         }
@@ -247,22 +224,22 @@ impl<'a> Scan<'a> {
 
     /// Looks at a segment's first frame: it continues the log, or a new reading starts at it.
     fn begin(&mut self, segment: u64, first: &Frame<'_>) -> Result<(), Stop> {
-        if first.place.number != segment || segment < self.next.number {
+        if first.place.number != segment || segment < self.tail.next.number {
             return Err(Stop::Chain);
         }
         let record = self.open(first)?;
-        if segment > self.next.number {
+        if segment > self.tail.next.number {
             // Frames are missing before it. If they held anything live, `check` refuses.
-            self.stale.extend(self.held.drain(..).map(|held| held.name));
+            self.stale.extend(self.tail.held.drain(..).map(|held| held.name));
             self.view = View::following(record.previous.map(to_id));
             self.before = end(record.previous);
             self.gap = match self.stop.2 {
                 Stop::Frame(FrameError::Blank) | Stop::Chain => (segment, 0, Stop::Missing),
                 _ => self.stop,
             };
-            self.next = first.place;
+            self.tail.next = first.place;
         }
-        match first.place == self.next {
+        match first.place == self.tail.next {
             true => Ok(()),
             false => Err(Stop::Chain),
         }
@@ -271,26 +248,15 @@ impl<'a> Scan<'a> {
     /// Reads the next frame of the last segment.
     fn frame(&mut self, bytes: &[u8]) -> Result<(), Stop> {
         let frame = Frame::read(Part::Log, bytes)?;
-        if frame.place != self.next {
+        if frame.place != self.tail.next {
             return Err(Stop::Chain);
         }
         let record = self.open(&frame)?;
-        let held = self.held.back_mut().expect("a segment was begun");
-        let at = FrameRef::new(
-            &record,
-            held.name,
-            held.file.clone(),
-            self.offset,
-            frame.bytes.len(),
-        );
-        held.end = held.end.max(at.end);
-        self.state = stands(&record);
-        self.view.replay(record)?;
+        self.view.replay(&record)?;
+        let at = self.tail.pass(&record, frame.bytes.len(), frame.next());
+        self.last = (at.offset, at.bytes);
         self.view.written(at);
         self.view.shrink(self.store.log.cache_bytes, u64::MAX);
-        self.tail = (self.offset, frame.bytes.len());
-        self.offset += frame.bytes.len().next_multiple_of(BLOCK_BYTES) as u64;
-        self.next = frame.next();
         Ok(())
     }
 
@@ -300,12 +266,12 @@ impl<'a> Scan<'a> {
     }
 
     /// Whether what follows the log's end may be cut. `behind` are the last segment and those that are no part of it.
-    fn check(&self, acknowledged: u64, behind: &[(u64, Vec<u8>)]) -> Result<(), OpenError> {
+    fn check(&self, acknowledged: u64, behind: &[Vec<u8>]) -> Result<(), OpenError> {
         let damaged = |(segment, offset, stop): Stopped| {
             let path = self.store.folder.join(segment_name(segment));
             Err(OpenError::damaged(&path, offset, stop.to_string()))
         };
-        if self.held.is_empty() {
+        if self.tail.held.is_empty() {
             return damaged(self.stop);
         }
         if self.before > after(self.view.now.purged) {
@@ -313,7 +279,7 @@ impl<'a> Scan<'a> {
         }
         let whole = matches!(self.stop.2, Stop::Record(_));
         let torn = !matches!(self.stop.2, Stop::Frame(FrameError::Blank) | Stop::Chain);
-        if acknowledged >= self.next.number
+        if acknowledged >= self.tail.next.number
             || whole
             || self.later_frame(behind)
             || (torn && planted(Bug::CallsTornTailDamage))
@@ -324,14 +290,14 @@ impl<'a> Scan<'a> {
     }
 
     /// Whether a frame that is not older than the log's end stands anywhere behind it.
-    fn later_frame(&self, behind: &[(u64, Vec<u8>)]) -> bool {
+    fn later_frame(&self, behind: &[Vec<u8>]) -> bool {
         let is_later = |bytes: &[u8]| {
             let frame = Frame::read(Part::Log, bytes).ok();
-            let frame = frame.filter(|frame| frame.place.number >= self.next.number);
+            let frame = frame.filter(|frame| frame.place.number >= self.tail.next.number);
             frame.is_some_and(|frame| self.store.sealing.open(&frame).is_ok())
         };
-        behind.iter().enumerate().any(|(number, (_, bytes))| {
-            let from = if number == 0 { self.offset } else { 0 };
+        behind.iter().enumerate().any(|(number, bytes)| {
+            let from = if number == 0 { self.tail.offset } else { 0 };
             let from = usize::try_from(from).unwrap_or(usize::MAX);
             (from..bytes.len())
                 .step_by(BLOCK_BYTES)

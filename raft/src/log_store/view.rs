@@ -30,35 +30,13 @@ pub(crate) struct Checkpoint {
 #[derive(Debug, Clone)]
 pub(super) struct FrameRef {
     /// What the log held from this index on was cut when it was written.
-    cut: u64,
+    pub(super) cut: u64,
     pub(super) first: u64,
     pub(super) end: u64,
     pub(super) segment: u64,
     pub(super) file: Arc<dyn File>,
     pub(super) offset: u64,
     pub(super) bytes: usize,
-}
-
-impl FrameRef {
-    pub(super) fn new(
-        record: &LogRecord,
-        segment: u64,
-        file: Arc<dyn File>,
-        offset: u64,
-        bytes: usize,
-    ) -> Self {
-        let first = record.entries.first().and_then(|entry| entry.id);
-        let cut = end(record.previous);
-        Self {
-            cut,
-            first: first.map_or(cut, |first| first.index),
-            end: end(stands(record).previous),
-            segment,
-            file,
-            offset,
-            bytes,
-        }
-    }
 }
 
 impl fmt::Display for FrameRef {
@@ -127,12 +105,8 @@ impl View {
     /// Takes the next entry; any index may start an empty log.
     pub(super) fn append(&mut self, entry: Entry) -> io::Result<()> {
         let index = entry.log_id.index;
-        if let Some(last) = self
-            .now
-            .last
-            .filter(|last| last.index.checked_add(1) != Some(index))
-        {
-            let last = last.index;
+        let last = self.now.last.map(|last| last.index);
+        if let Some(last) = last.filter(|last| last.checked_add(1) != Some(index)) {
             return refused(format!(
                 "entry {index} cannot follow entry {last}: the log has no holes"
             ));
@@ -189,7 +163,7 @@ impl View {
     }
 
     /// Does what a record from disk says.
-    pub(super) fn replay(&mut self, record: LogRecord) -> Result<(), Malformed> {
+    pub(super) fn replay(&mut self, record: &LogRecord) -> Result<(), Malformed> {
         if let Some(purged) = record.purged {
             self.purge(to_id(purged));
         }
@@ -198,8 +172,8 @@ impl View {
         if after(self.now.last) != end(record.previous) {
             return Err(Malformed);
         }
-        for entry in record.entries {
-            self.append(to_entry(entry)?).map_err(|_| Malformed)?;
+        for entry in &record.entries {
+            self.append(to_entry(entry.clone())?).map_err(|_| Malformed)?;
         }
         self.now.committed = record.committed.map(to_id);
         self.now.vote = record.vote.map(|vote| to_vote(Some(vote)));

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread::JoinHandle;
 
 use bulkhead_proto::wire::LogRecord;
@@ -17,13 +17,14 @@ use openraft::type_config::TypeConfigExt as _;
 use prost::Message as _;
 use tokio::sync::Notify;
 
-use super::disk::{Disk, Held};
+use super::disk::Disk;
 use super::files::Spares;
 use super::view::{Budget, Checkpoint, FrameRef, View, after, weight};
 use super::{Delay, Durable, Flushing, LogStore, WriteError};
 use crate::encoding::{Malformed, from_entry, from_id, from_vote, to_entry};
-use crate::encryption::{Frame, Part, Sealing};
-use crate::type_config::{Entry, LogId, TypeConfig, Vote};
+use crate::encryption::{Frame, Part};
+use crate::lock;
+use crate::type_config::{Entry, LogId, TypeConfig};
 use bulkhead_proto::planted::{Bug, planted};
 
 /// A frame takes no more entries past this many bytes. Doubling it doubles the longest flush; halving it costs
@@ -36,7 +37,7 @@ const JOBS: usize = 16;
 
 /// The view, and what of it no frame tells yet.
 pub(super) struct Queue {
-    view: View,
+    pub(super) view: View,
     /// The last entry that a frame holds, of those that the log still has.
     written: Option<LogId>,
     /// Whether something changed since the last frame.
@@ -49,10 +50,6 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    pub(super) fn vote(&mut self, vote: Vote) {
-        self.view.now.vote = Some(vote);
-    }
-
     pub(super) fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         self.view.truncate_after(last)?;
         let kept = match planted(Bug::TruncatesOneTooFew) {
@@ -149,7 +146,6 @@ impl Queue {
 pub(super) struct Shared {
     queue: Mutex<Queue>,
     disk: Mutex<Disk>,
-    sealing: Sealing,
     spares: Arc<Spares>,
     /// Wakes the writer.
     work: Arc<Notify>,
@@ -160,26 +156,14 @@ pub(super) struct Shared {
     helper: Mutex<Option<SyncSender<Job>>>,
 }
 
-enum Job {
-    Prepare(u64),
-    Retire(Vec<Held>),
-}
+/// Work on the segments that are in no use.
+type Job = Box<dyn FnOnce(&Spares) -> io::Result<()> + Send>;
 
-impl Job {
-    /// A job that fails costs time or space only: a rotation makes its own segment, the next start lets go.
-    fn run(self, spares: &Spares) {
-        let result = match self {
-            Job::Prepare(number) => spares.prepare(number),
-            Job::Retire(segments) => spares.retire(&segments),
-        };
-        if let Err(error) = result {
-            tracing::warn!(%error, "a log segment could not be prepared or removed");
-        }
+/// A job that fails costs time or space only: a rotation makes its own segment, the next start lets go.
+fn work_on(spares: &Spares, job: Job) {
+    if let Err(error) = job(spares) {
+        tracing::warn!(%error, "a log segment could not be prepared or removed");
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl LogStore {
@@ -193,22 +177,13 @@ impl LogStore {
         lock(&self.shared().disk).durable.clone()
     }
 
-    /// Makes a change and waits until it is durable.
-    pub(super) async fn change(
-        &self,
-        change: impl FnOnce(&mut Queue) -> io::Result<()> + Send,
-    ) -> io::Result<()> {
+    /// Waits until the log is durable as it stands now.
+    pub(super) async fn flushed(&self) -> io::Result<()> {
         let (sender, flushed) = TypeConfig::oneshot();
-        {
-            let mut queue = self.shared().queue()?;
-            change(&mut queue)?;
-            queue.wait(IOFlushed::signal(sender));
-        }
+        self.shared().queue()?.wait(IOFlushed::signal(sender));
         self.shared().kick();
-        match flushed.await {
-            Ok(result) => result,
-            Err(_) => Err(io::Error::other("the log store was closed")),
-        }
+        let closed = |_| io::Error::other("the log store was closed");
+        flushed.await.map_err(closed)?
     }
 
     /// Writes under the present data key from now on, header included, in a segment of its own; its number. Blocks for a
@@ -231,9 +206,9 @@ impl LogStore {
     /// # Errors
     /// A write failed: nothing more is accepted.
     pub(crate) async fn oldest(&self) -> io::Result<u64> {
-        self.change(|_| Ok(())).await?;
+        self.flushed().await?;
         let disk = lock(&self.shared().disk);
-        Ok(disk.held.front().map_or(0, |held| held.name))
+        Ok(disk.tail.held.front().map_or(0, |held| held.name))
     }
 
     /// Removes every file of the log that is older than this segment, those that wait for their next use too; whether there
@@ -306,7 +281,8 @@ impl LogStore {
     fn read_frame(&self, at: &FrameRef) -> io::Result<Vec<Entry>> {
         let mut bytes = vec![0; at.bytes];
         at.file.read_exact_at(&mut bytes, at.offset)?;
-        let opened = Frame::read(Part::Log, &bytes).and_then(|frame| self.shared().sealing.open(&frame));
+        let sealing = &self.shared().spares.store.sealing;
+        let opened = Frame::read(Part::Log, &bytes).and_then(|frame| sealing.open(&frame));
         let content = opened.map_err(|error| damaged(format_args!("{at}: {error}")))?;
         let read = LogRecord::decode(&**content).map_err(Malformed::from);
         let read = read.and_then(|record| record.entries.into_iter().map(to_entry).collect());
@@ -339,7 +315,7 @@ impl Shared {
         };
         let mut disk = lock(&self.disk);
         let written = disk.write(&record);
-        let spare_for = disk.wants_spare().then_some(disk.next.number);
+        let spare_for = disk.wants_spare().then_some(disk.tail.next.number);
         drop(disk);
         let mut queue = lock(&self.queue);
         let (result, retired) = match written {
@@ -359,10 +335,10 @@ impl Shared {
         self.room.notify_waiters();
         tell(waiting, || result.as_ref().map_err(WriteError::io).copied());
         if let Some(number) = spare_for {
-            self.beside(Job::Prepare(number));
+            self.beside(Box::new(move |spares| spares.prepare(number)));
         }
         if !retired.is_empty() {
-            self.beside(Job::Retire(retired));
+            self.beside(Box::new(move |spares| spares.retire(&retired)));
         }
         true
     }
@@ -374,7 +350,7 @@ impl Shared {
             Some(jobs) => drop(jobs.try_send(job)),
             // Who closes the store waits for nothing that the next start does as well.
             None if is_closing => {}
-            None => job.run(&self.spares),
+            None => work_on(&self.spares, job),
         }
     }
 }
@@ -386,10 +362,9 @@ fn tell(waiting: Vec<IOFlushed<TypeConfig>>, result: impl Fn() -> io::Result<()>
 }
 
 fn damaged(what: std::fmt::Arguments<'_>) -> io::Error {
-    io::Error::new(
-        io::ErrorKind::InvalidData,
-        format!("the store is damaged: {what}; started again, this manager asks the others to take it back"),
-    )
+    let why =
+        format!("the store is damaged: {what}; started again, this manager asks the others to take it back");
+    io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
 /// Owns the writer: ends it when the last handle goes.
@@ -412,11 +387,10 @@ impl Guard {
             let (jobs, queue) = sync_channel::<Job>(JOBS);
             let spares = spares.clone();
             let thread = std::thread::Builder::new().name("log-segments".to_owned());
-            threads.push(thread.spawn(move || queue.iter().for_each(|job| job.run(&spares)))?);
+            threads.push(thread.spawn(move || queue.iter().for_each(|job| work_on(&spares, job)))?);
             helper = Some(jobs);
         }
         let shared = Arc::new(Shared {
-            sealing: disk.store.sealing.clone(),
             disk: Mutex::new(disk),
             queue: Mutex::new(Queue {
                 written: view.now.last,
