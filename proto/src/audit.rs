@@ -43,12 +43,8 @@ impl Head {
     /// Appends a record: numbers it and gives it its hash.
     pub fn append(&mut self, mut record: AuditRecord) -> AuditRecord {
         record.sequence = self.sequence + 1;
-        let hash = hash(&self.hash, &record);
-        record.hash = hash.to_vec();
-        *self = Head {
-            sequence: record.sequence,
-            hash,
-        };
+        (self.sequence, self.hash) = (record.sequence, hash(&self.hash, &record));
+        record.hash = self.hash.to_vec();
         record
     }
 
@@ -57,21 +53,15 @@ impl Head {
     /// # Errors
     /// [`Broken`]; the head stays where it was.
     pub fn follow(&mut self, record: &AuditRecord) -> Result<(), Broken> {
-        let expected = self.sequence.saturating_add(1);
-        if record.sequence != expected {
-            return Err(Broken::Order {
-                expected,
-                found: record.sequence,
-            });
+        let (expected, found) = (self.sequence.saturating_add(1), record.sequence);
+        if found != expected {
+            return Err(Broken::Order { expected, found });
         }
         let hash = hash(&self.hash, record);
         if record.hash != hash {
-            return Err(Broken::Hash(record.sequence));
+            return Err(Broken::Hash(found));
         }
-        *self = Head {
-            sequence: record.sequence,
-            hash,
-        };
+        (self.sequence, self.hash) = (found, hash);
         Ok(())
     }
 
@@ -177,27 +167,11 @@ fn hash(before: &[u8; 32], record: &AuditRecord) -> [u8; 32] {
     hasher.finalize().into()
 }
 
-/// The action's word, as people and scripts read it.
-pub fn word(action: AuditAction) -> &'static str {
-    match action {
-        AuditAction::Unspecified => "unknown",
-        AuditAction::Create => "create",
-        AuditAction::Change => "change",
-        AuditAction::Remove => "remove",
-        AuditAction::Join => "join",
-        AuditAction::Issue => "issue",
-        AuditAction::Renew => "renew",
-        AuditAction::Quarantine => "quarantine",
-        AuditAction::Rotate => "rotate",
-        AuditAction::KeyRing => "key-ring",
-        AuditAction::Voters => "voters",
-        AuditAction::Grant => "grant",
-        AuditAction::Access => "access",
-        AuditAction::Refuse => "refuse",
-        AuditAction::Unlock => "unlock",
-        AuditAction::Role => "role",
-        AuditAction::Clone => "clone",
-        AuditAction::Exec => "exec",
+/// The action's word, as people and scripts read it: its name in `audit.proto`, as in `key-ring`.
+pub fn word(action: AuditAction) -> String {
+    match action.as_str_name().trim_start_matches("AUDIT_ACTION_") {
+        "UNSPECIFIED" => "unknown".to_owned(),
+        name => name.to_lowercase().replace('_', "-"),
     }
 }
 

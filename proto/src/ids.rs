@@ -186,13 +186,9 @@ impl fmt::Debug for KeyId {
 impl TryFrom<&[u8]> for KeyId {
     type Error = ParseIdError;
     fn try_from(bytes: &[u8]) -> Result<Self, ParseIdError> {
-        match bytes.try_into() {
-            Ok(array) => Ok(Self(array)),
-            Err(_) => Err(ParseIdError::Length {
-                kind: "key",
-                got: bytes.len(),
-            }),
-        }
+        let (kind, got) = ("key", bytes.len());
+        let array = bytes.try_into().map_err(|_| ParseIdError::Length { kind, got });
+        array.map(Self)
     }
 }
 

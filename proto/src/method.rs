@@ -31,10 +31,6 @@ impl Caller {
         Caller::Standby,
         Caller::Local,
     ];
-
-    const fn bit(self) -> u8 {
-        1 << self as u8
-    }
 }
 
 impl fmt::Display for Caller {
@@ -52,22 +48,12 @@ impl fmt::Display for Caller {
 
 /// A set of caller classes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Callers(u8);
+pub struct Callers(&'static [Caller]);
 
 impl Callers {
-    const fn of(callers: &[Caller]) -> Self {
-        let mut bits = 0;
-        let mut at = 0;
-        while at < callers.len() {
-            bits |= callers[at].bit();
-            at += 1;
-        }
-        Self(bits)
-    }
-
     /// Whether this class may call.
-    pub const fn contains(self, caller: Caller) -> bool {
-        self.0 & caller.bit() != 0
+    pub fn contains(self, caller: Caller) -> bool {
+        self.0.contains(&caller)
     }
 }
 
@@ -85,21 +71,6 @@ pub enum Standing {
     None,
 }
 
-const JOINERS: Callers = Callers::of(&[
-    Caller::Anonymous,
-    Caller::Worker,
-    Caller::Manager,
-    Caller::Operator,
-    Caller::Standby,
-]);
-const STANDBYS: Callers = Callers::of(&[Caller::Standby]);
-const WORKERS: Callers = Callers::of(&[Caller::Worker]);
-const LEAVERS: Callers = Callers::of(&[Caller::Worker, Caller::Standby]);
-const CERTIFIED: Callers = Callers::of(&[Caller::Worker, Caller::Manager, Caller::Operator, Caller::Standby]);
-const MANAGERS: Callers = Callers::of(&[Caller::Manager]);
-const OPERATORS: Callers = Callers::of(&[Caller::Operator, Caller::Local]);
-const LOCAL: Callers = Callers::of(&[Caller::Local]);
-
 impl Method {
     /// The method of an HTTP/2 path; nothing for a path that is not ours.
     pub fn from_path(path: &str) -> Option<Method> {
@@ -108,7 +79,7 @@ impl Method {
 
     /// Who may call it.
     pub const fn callers(self) -> Callers {
-        self.row().0
+        Callers(self.row().0)
     }
 
     /// Which list the caller's key is held against.
@@ -136,24 +107,25 @@ impl Method {
     }
 
     /// The table: a service is for one class of callers, but for the methods that are named.
-    const fn row(self) -> (Callers, Standing) {
+    const fn row(self) -> (&'static [Caller], Standing) {
+        use Caller::{Anonymous, Local, Manager, Operator, Standby, Worker};
         match (self.service(), self) {
-            (Service::Enrolment, _) => (JOINERS, Standing::None),
+            (Service::Enrolment, _) => (&[Anonymous, Worker, Manager, Operator, Standby], Standing::None),
 
-            (_, Method::DispatcherWithdraw) => (LEAVERS, Standing::Listed),
-            (_, Method::DispatcherAttend) => (STANDBYS, Standing::Listed),
-            (_, Method::DispatcherRenew) => (CERTIFIED, Standing::Listed),
-            (Service::Dispatcher | Service::Look, _) => (WORKERS, Standing::Listed),
+            (_, Method::DispatcherWithdraw) => (&[Worker, Standby], Standing::Listed),
+            (_, Method::DispatcherAttend) => (&[Standby], Standing::Listed),
+            (_, Method::DispatcherRenew) => (&[Worker, Manager, Operator, Standby], Standing::Listed),
+            (Service::Dispatcher | Service::Look, _) => (&[Worker], Standing::Listed),
 
-            (Service::Raft, _) => (MANAGERS, Standing::Member),
-            (Service::Peer, _) => (MANAGERS, Standing::Listed),
+            (Service::Raft, _) => (&[Manager], Standing::Member),
+            (Service::Peer, _) => (&[Manager], Standing::Listed),
 
             // Who holds the recovery key can read every secret in the next backup, which no operator may.
-            (_, Method::ControlSetRecoveryKey) => (LOCAL, Standing::Listed),
-            (_, Method::ControlGetClusterStatus) => (OPERATORS, Standing::ListedMaybeStale),
-            (Service::Control, _) => (OPERATORS, Standing::Listed),
+            (_, Method::ControlSetRecoveryKey) => (&[Local], Standing::Listed),
+            (_, Method::ControlGetClusterStatus) => (&[Operator, Local], Standing::ListedMaybeStale),
+            (Service::Control, _) => (&[Operator, Local], Standing::Listed),
 
-            (Service::Local, _) => (LOCAL, Standing::None),
+            (Service::Local, _) => (&[Local], Standing::None),
         }
     }
 }
