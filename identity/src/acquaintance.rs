@@ -1,7 +1,7 @@
-//! Which managers a worker or a standby believes now.
+//! Which managers a worker or a standby trusts now.
 //!
-//! While it is in touch with one of them, that one tells it who they are. After a silence it asks more than half of those that it
-//! knew ([`introduction`]): one of them may have been removed meanwhile.
+//! While the node is in touch with a manager, that manager tells it the list. After a silence the node asks a majority of the
+//! managers that it knew ([`introduction`]), because one of them may have been removed meanwhile.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

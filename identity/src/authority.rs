@@ -46,7 +46,7 @@ pub enum IssueError {
     #[error("the certificate could not be signed")]
     Sign(#[from] rcgen::Error),
     /// This root cannot write what was ordered: its own name, or that of the root that follows it, in another encoding.
-    #[error("the root cannot sign what is wanted")]
+    #[error("the root cannot sign the certificate as it was ordered")]
     Differs(#[from] Difference),
 }
 

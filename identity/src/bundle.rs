@@ -420,13 +420,13 @@ pub enum VerifyError {
     #[error(transparent)]
     Profile(#[from] ProfileError),
     /// It is of another cluster.
-    #[error("it is of cluster {0}, not of ours")]
+    #[error("the certificate belongs to cluster {0}, not to this one")]
     ForeignCluster(ClusterId),
     /// A server that is no manager.
-    #[error("it is a {0}'s, and only managers serve")]
+    #[error("the certificate has the role {0}, and only managers serve")]
     NotManager(Role),
     /// Another manager than the one that was called.
-    #[error("it is manager {got}'s, and manager {wanted} was called")]
+    #[error("the certificate belongs to manager {got}, but manager {wanted} was called")]
     WrongManager {
         /// Who was called.
         wanted: bulkhead_proto::NodeId,
@@ -435,7 +435,7 @@ pub enum VerifyError {
     },
     /// A manager that this node does not know by its key.
     #[error(
-        "it proves no key of a manager that this node knows: manager {0}'s key is of before, or it was removed"
+        "it proves no key of a manager that this node knows: manager {0} shows an outdated key, or was removed"
     )]
     UnknownManager(bulkhead_proto::NodeId),
     /// A chain that is too long.

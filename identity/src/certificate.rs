@@ -92,7 +92,7 @@ pub enum ProfileError {
     #[error("the key usages are not exactly those of the role")]
     KeyUsage,
     /// An extension that the profile does not have, or one twice.
-    #[error("an extension that the profile does not have, or one twice")]
+    #[error("the certificate has an extension that the profile does not allow, or has one twice")]
     Extension,
 }
 

@@ -1,8 +1,8 @@
-//! How a node comes back whose certificate ended, or whose root was rotated away while it was off: over a connection on
-//! which only the manager proved itself, it signs with its last committed key that it wants a certificate for a new one.
+//! How a node gets a new certificate when its own expired, or its root was rotated away while it was off. It connects without a
+//! certificate, verifies the manager, and signs a request for a new key with its last committed key.
 //!
-//! What is signed is bound to the cluster, the node, the new key and a challenge that the manager drew a moment ago, so an
-//! old request is worth nothing; and a copied one only gives a certificate for a key that the copier does not have.
+//! The signature covers the cluster, the node, the new key and a challenge that the manager drew a moment ago. So an old request
+//! cannot be replayed, and a copied request only yields a certificate for a key that the copier does not have.
 
 use std::time::Duration;
 
@@ -129,10 +129,10 @@ pub enum ComebackError {
     #[error(transparent)]
     Entropy(#[from] EntropyError),
     /// What came does not fit.
-    #[error("the certificate that came does not fit the profile")]
+    #[error("the certificate in the manager's answer does not fit the profile")]
     Profile(#[from] ProfileError),
     /// What came does not fit.
-    #[error("the roots that came do not fit")]
+    #[error("the root certificates in the manager's answer are not valid")]
     Roots(#[from] BundleError),
     /// What came is for another node or key.
     #[error(transparent)]

@@ -1,4 +1,4 @@
-//! What a program proves itself with, and the live swap of it.
+//! A program's key, certificate and roots, and how they are replaced while it runs.
 
 use std::sync::Arc;
 
@@ -75,7 +75,7 @@ pub enum CredentialsError {
     #[error("certificate and roots are of different clusters")]
     Cluster,
     /// More, or longer, than the cross-certificate of a rotation.
-    #[error("a chain has at most one certificate between leaf and root")]
+    #[error("the chain between leaf and root has too many certificates, or one that is too long")]
     Chain,
     /// The swap would make this another node.
     #[error("new credentials must be of the same cluster, node and role")]

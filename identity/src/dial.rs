@@ -68,7 +68,7 @@ pub enum DialError {
         address: String,
     },
     /// What answered does not speak our protocol.
-    #[error("what answers at {address} is no manager")]
+    #[error("the server at {address} is not a manager")]
     Protocol {
         /// What was dialled.
         address: String,

@@ -1,5 +1,5 @@
-//! How a node follows its cluster through a rotation of the root, as one pure decision: managers, workers and contexts
-//! each learn in their own way what the cluster trusts, and do the same about it.
+//! How a node follows a rotation of the root, as one pure decision, and how it asks for a new certificate. Managers, workers and
+//! the command line each learn in their own way which roots the cluster trusts, and then all act alike.
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;

@@ -1,8 +1,7 @@
-//! How a node that was away learns who the managers are now: it asks those that it knew, and believes none of them alone.
+//! How a node that was away learns who the managers are now: it asks the managers that it knew, and trusts none of them alone.
 //!
-//! While it was off, one of them may have been removed, and its key may be in other hands: then that key is all that tells the
-//! old manager from the others. So each manager, and each key of one, is believed as far as enough of the *others* name it;
-//! what a manager says of itself counts for nothing.
+//! While the node was off, a manager may have been removed, and an attacker may hold its key. So the node trusts a manager, and
+//! each of its keys, only if enough of the *other* managers list it; what a manager says about itself does not count.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

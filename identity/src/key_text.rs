@@ -1,4 +1,4 @@
-//! Keys as people keep them: base32 of the key and of four bytes of a hash, which tell a mistyped one from another key.
+//! The text form of keys that people keep: base32 of the key and a checksum of four bytes, which reveals typing mistakes.
 
 use bulkhead_proto::ids::base32_lower;
 use sha2::{Digest as _, Sha256};

@@ -1,7 +1,7 @@
-//! The managers that a node knows, each by its keys: whom it believes, whatever a certificate says.
+//! The managers that a node knows by their keys. It trusts only these, whatever a certificate says.
 //!
-//! A certificate proves that somebody had the key of a root. That the cluster admitted a manager, and did not remove it
-//! since, is for the list to say that the cluster's own managers gave.
+//! A certificate only proves that somebody had the key of a root. Whether the cluster admitted a manager, and has not removed it
+//! since, is decided by the list that the cluster's own managers gave.
 
 use std::fmt;
 use std::sync::Arc;

@@ -62,13 +62,13 @@ pub fn listen(path: &Path, own: Program) -> io::Result<BoxStream<'static, io::Re
     }
     if named(path) != Some(own) {
         let why = format!(
-            "the name of a {own}'s socket ends with {own}.sock: that is how a client says whom it means"
+            "the name of a {own}'s socket must end with {own}.sock: clients tell the programs apart by that name"
         );
         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     }
     match fs::symlink_metadata(path) {
         Ok(found) if !found.file_type().is_socket() => {
-            let why = "something that is no socket is in the way";
+            let why = "a file that is not a socket is in the way";
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
         }
         Ok(_) if std::os::unix::net::UnixStream::connect(path).is_ok() => {
@@ -163,7 +163,7 @@ impl Socket {
                     }
                     Ok(uid) => tracing::warn!(target: "audit", uid, "local connection refused"),
                     Err(error) => {
-                        tracing::warn!(%error, "local connection refused: its end has no credentials")
+                        tracing::warn!(%error, "local connection refused: the kernel does not name its user")
                     }
                 },
                 Err(error) => {
@@ -180,7 +180,7 @@ async fn welcome(mut stream: UnixStream, uid: u32, own: Program) -> Option<Local
     match greet(&mut stream, own).await {
         Ok(wanted) if wanted == *greeting(own) => return Some(local(Box::new(stream), uid)),
         Ok(_) => tracing::warn!(target: "audit", uid, "local connection refused: another program was meant"),
-        Err(error) => tracing::debug!(%error, "a local connection said nothing"),
+        Err(error) => tracing::debug!(%error, "a local client sent no greeting"),
     }
     None
 }

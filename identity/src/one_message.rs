@@ -1,7 +1,7 @@
-//! A call whose method takes one message brings one.
+//! Refuses a call that sends more than one message, or none, to a method that takes exactly one.
 //!
-//! Left to itself, the server reads the first message of such a call and passes over all that follow, for as long as some come. So
-//! whoever sent two would believe that both were heard, and one call could be fed for ever.
+//! By itself the gRPC server reads the first message of such a call and ignores all that follow. A caller that sent two would
+//! believe that both were handled, and could keep one call open for ever.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

@@ -1,7 +1,7 @@
-//! One certificate, as it is ordered before anybody signs it, and the judgement of what came back.
+//! The order for one certificate, written before anybody signs it, and the check of the signed certificate against it.
 //!
-//! The order says all that the certificate is to say. So whoever holds the root's key, an [`Authority`](crate::Authority) here
-//! or a signer outside of the cluster, decides nothing but whether to sign, and what comes back is held against the order.
+//! The order fixes the whole content of the certificate. So whoever holds the root's key, an [`Authority`](crate::Authority) here
+//! or a signer outside of the cluster, decides only whether to sign.
 
 use bulkhead_proto::{ClusterId, KeyId, Role};
 use x509_parser::certificate::X509Certificate;

@@ -35,16 +35,16 @@ pub struct Url {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
     /// Too long.
-    #[error("it has at most {} characters", limits::SIGNER_URL_CHARS)]
+    #[error("it must have at most {} characters", limits::SIGNER_URL_CHARS)]
     Long,
     /// Another scheme.
-    #[error("it begins with https://")]
+    #[error("it must begin with https://")]
     Scheme,
     /// No host, no port, or something beside them, like a password.
-    #[error("after https:// it names host:port, as in https://signer.example:8443/sign")]
+    #[error("after https:// it must name host:port, as in https://signer.example:8443/sign")]
     Address,
     /// A query, a fragment or a character that would be encoded.
-    #[error("its path has letters, digits and - . _ ~ / alone")]
+    #[error("its path may have only letters, digits and - . _ ~ /")]
     Path,
 }
 
@@ -99,10 +99,10 @@ pub struct Anchor(Arc<RootCertStore>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AnchorError {
     /// Too many bytes.
-    #[error("it has at most {} bytes", limits::SIGNER_CA_BYTES)]
+    #[error("it must have at most {} bytes", limits::SIGNER_CA_BYTES)]
     Long,
     /// Not X.509, or not usable as an authority.
-    #[error("it is no X.509 certificate of a certificate authority")]
+    #[error("it is not an X.509 certificate of a certificate authority")]
     Encoding,
 }
 

@@ -1,4 +1,4 @@
-//! What a connection proved about the other end: the request extension that authorisation reads.
+//! Who is at the other end of a connection, as its handshake proved: the request extension that authorisation reads.
 
 use std::io;
 use std::net::SocketAddr;

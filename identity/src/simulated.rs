@@ -1,9 +1,9 @@
-//! A world in place of the system's, for simulations: who runs one puts it up for its own thread, and everything there
-//! connects, listens, reads the time, draws random bytes and makes keys in it.
+//! Lets a simulation replace the system for its own thread: code on that thread then connects, listens, reads the time, draws
+//! random bytes and makes keys in the simulation's [`World`].
 //!
-//! It is for what no value is handed down to: sockets, TLS, keys and the random source. What is handed down, like a program's
-//! clock, is the simulation's to hand down. Behind a feature that no program turns on: one that is built without it has
-//! no such door. What TLS itself draws comes from the system all the same.
+//! It covers what is not passed as a parameter: sockets, TLS, keys and the random source. What is passed as one, like a program's
+//! clock, the simulation passes itself. No program turns on the feature that compiles this module. The random bytes that TLS
+//! itself draws still come from the system.
 
 use std::cell::RefCell;
 use std::io;

@@ -1,4 +1,5 @@
-//! Certificates of web sites: with them TLS of clients outside of the cluster ends. They come from an operator's secret, not from the cluster.
+//! Certificates of web sites, with which the proxy terminates TLS for clients outside of the cluster. They come from an operator's
+//! secret, not from the cluster's certificate authority.
 
 use crate::tls::server_builder;
 use rustls::ServerConfig;

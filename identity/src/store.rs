@@ -233,7 +233,7 @@ impl KeyFile {
         };
         replace(path, &bytes).map_err(refused)?;
         if let Some(Err(error)) = former.as_ref().map(overwrite) {
-            tracing::warn!(%error, "the key file of before could not be overwritten");
+            tracing::warn!(%error, "the previous key file could not be overwritten");
         }
         Ok(())
     }
@@ -296,7 +296,7 @@ fn parts(bytes: &[u8]) -> Result<(u32, &[u8], &[u8]), &'static str> {
     }
     let (sum, rest) = rest.split_first_chunk::<32>().ok_or(SHORT)?;
     if Sha256::digest(rest)[..] != sum[..] {
-        return Err("its sum does not fit");
+        return Err("its checksum does not match");
     }
     let (generation, rest) = rest.split_first_chunk().ok_or(SHORT)?;
     let (length, rest) = rest.split_first_chunk().ok_or(SHORT)?;
@@ -359,10 +359,10 @@ fn key_file(
     let former = (!node.former_root.is_empty()).then_some(node.former_root.as_slice());
     let bundle = Bundle::from_ders(node.roots).and_then(|bundle| bundle.with_former(former));
     let credentials = Arc::new(Credentials {
-        key: Key::from_pkcs8(&secrets.key).map_err(|_| "its key is none")?,
+        key: Key::from_pkcs8(&secrets.key).map_err(|_| "its private key is not valid")?,
         certificate,
         chain: node.chain,
-        bundle: bundle.map_err(|_| "its roots are none")?,
+        bundle: bundle.map_err(|_| "its root certificates are not valid")?,
     });
     Identity::new(credentials.clone())
         .map_err(|_| "its key, certificate and roots do not belong together")?;

@@ -1,11 +1,11 @@
-//! How a manager's new key is known to be its own by who knows only one of before.
+//! How a node that knows only an older key of a manager recognises that manager's new key.
 //!
-//! A node that was off while the managers renewed knows their old keys. So whenever a manager takes a new key, the old one
-//! signs a note that names it, and the manager shows these notes in every handshake, beside its certificate. A note is a
-//! self-signed certificate of the old key whose subject is the id of the next one.
+//! A node that was off while the managers renewed knows only their old keys. So whenever a manager takes a new key, the old key
+//! signs a note that names the new one, and the manager shows these notes in every handshake, beside its certificate. A note is a
+//! self-signed certificate of the old key whose subject is the id of the next key.
 //!
-//! Notes prove nothing about the cluster: who has an old key can write any. They only move what is believed of a key to the
-//! one that took its place, so an old key that opens nothing any more leads to none that does.
+//! Notes prove nothing about the cluster: whoever has an old key can write any note. They only pass the trust in a key on to its
+//! successor, so a key that is no longer trusted cannot make another one trusted.
 
 use bulkhead_proto::KeyId;
 use rcgen::{CertificateParams, DistinguishedName, DnType};

@@ -73,7 +73,7 @@ pub enum WorkloadError {
     #[error("no issuer of this cluster vouches for the certificate, or its time is over")]
     Untrusted,
     /// Too many issuers, or one that is no certificate.
-    #[error("the list of issuers is empty, too long, or has something in it that is no certificate")]
+    #[error("the list of issuers is empty, too long, or holds something that is not a certificate")]
     Issuers,
 }
 

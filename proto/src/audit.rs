@@ -27,7 +27,7 @@ pub struct Head {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Broken {
     /// Records are missing, or in another order.
-    #[error("record {expected} is due, and {found} comes")]
+    #[error("record {expected} should come next, but record {found} does")]
     Order {
         /// The number that follows.
         expected: u64,
@@ -35,7 +35,7 @@ pub enum Broken {
         found: u64,
     },
     /// The record, or one before it, is not the one that was written.
-    #[error("the hash of record {0} does not fit what it and the records before it say")]
+    #[error("the hash of record {0} does not match its content and the records before it")]
     Hash(u64),
 }
 

@@ -1,4 +1,4 @@
-//! Grants: what of their hosts services may have.
+//! Grants: which folders, devices and networks of their hosts services may use.
 
 use std::fmt;
 use std::path::Path;

@@ -77,7 +77,7 @@ pub enum NameError {
     #[error("'{0}' is not a name")]
     File(String),
     /// It would be taken for an id.
-    #[error("'{0}' has the shape of an id, and is no name")]
+    #[error("'{0}' has the shape of an id, so it cannot be a name")]
     Id(String),
 }
 

@@ -1,6 +1,6 @@
-//! What consensus speaks of, as messages between members and the log on disk carry it.
+//! Converts openraft's types to and from the protobuf messages that members exchange and the log stores.
 //!
-//! Reading is total: whatever came gives a value or [`Malformed`]. Commands stay the bytes that their proposer encoded.
+//! Decoding never panics: any input gives a value or [`Malformed`]. Commands stay the bytes that their proposer encoded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::type_config::{Command, Entry, LogId, Member, Membership, StoredMember
 
 /// Bytes that hold something else than they should. What exactly is wrong with a peer's helps only an attacker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it holds nothing that this program knows")]
+#[error("the message is malformed, or of an unknown format")]
 pub(crate) struct Malformed;
 
 impl From<prost::DecodeError> for Malformed {

@@ -1,4 +1,4 @@
-//! What a joiner must not lose between two tries: its key and the request's id, with what it asked for.
+//! What a joining node keeps between two tries, so that it asks as the same node: its key, the request's id, and the request.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -90,7 +90,7 @@ impl Attempts {
         if let Some(file) = &self.file
             && let Err(error) = store::erase(file)
         {
-            tracing::warn!(file = %file.display(), %error, "what is left of a join could not be removed");
+            tracing::warn!(file = %file.display(), %error, "the file of a finished join could not be removed");
         }
     }
 
@@ -147,13 +147,13 @@ fn read(file: &Path, role: Role) -> Result<Option<(JoinRequest, Attempt)>, &'sta
     let bytes = match store::read(file) {
         Ok(bytes) => bytes,
         Err(store::StoreError::Missing(_)) => return Ok(None),
-        Err(_) => return Err("the file cannot be read, or others can"),
+        Err(_) => return Err("the file cannot be read, or other users can read it"),
     };
     let mut kept = Kept::decode(bytes.as_slice()).map_err(|_| "the file is damaged")?;
-    let order = kept.order.take().ok_or("it says nothing of the join")?;
+    let order = kept.order.take().ok_or("it holds no join request")?;
     let attempt = Attempt {
         wish: wish(role, &order),
-        key: Key::from_pkcs8(&kept.key).map_err(|_| "its key is none")?,
+        key: Key::from_pkcs8(&kept.key).map_err(|_| "its private key is not valid")?,
         request_id: kept.request_id[..]
             .try_into()
             .map_err(|_| "its request id is malformed")?,

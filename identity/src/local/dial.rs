@@ -1,7 +1,7 @@
-//! The client's side: whose socket it is, and which program answers, before a request is sent.
+//! The client's side of a local socket: before a request is sent, it checks who owns the socket and which program answers.
 //!
-//! A service user owns the folder that its program's socket is in, and may put anything there in the socket's place: a link
-//! to another program's socket, or a program of its own. Root, who may open every socket, must not fall for it.
+//! A service user owns the folder of its program's socket, and can put anything in the socket's place: a link to another
+//! program's socket, or a program of its own. Root may open every socket, and must not be misled by that.
 
 use std::error::Error;
 use std::io;

@@ -1,9 +1,9 @@
-//! Who stays where there is no room for all.
+//! Limits the connections of one listener, and decides which one is closed when a limit is reached. Does no I/O.
 //!
-//! Connections are of three kinds: handshakes, whose callers proved nothing yet; strangers, who have no certificate or one
-//! whose key the cluster does not list; and nodes. Each kind has room of its own, so that strangers never take that of
-//! nodes. Where a kind is full, a newcomer takes the place of a connection that was silent for long, and of those who hold
-//! most: whoever holds a thousand gives way to whoever holds one. Does no I/O.
+//! Connections are of three kinds: handshakes, whose callers have proved nothing yet; strangers, who have no certificate or one
+//! whose key the cluster does not list; and nodes. Each kind has its own limit, so that strangers never push out nodes. When a
+//! kind is full, a new connection replaces the longest silent one of the caller that holds the most: a caller with a thousand
+//! connections gives way to a caller with one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -104,7 +104,7 @@ impl Door {
                     Ok((stream, address)) => self.begin(stream, address),
                     Err(error) if is_of_one_connection(&error) => {}
                     Err(error) => {
-                        tracing::warn!(%error, "no caller can be let in now; a stranger has to go");
+                        tracing::warn!(%error, "no connection can be accepted now; that of an unknown caller is closed");
                         self.room.make_way(self.clock.monotonic());
                         sleep(PAUSE).await;
                     }
@@ -154,7 +154,7 @@ fn told(gone: bool, of: &'static str) {
     if gone {
         tracing::warn!(
             of,
-            "there are as many as may be: the one that was silent for longest had to go"
+            "the limit is reached: the connection that was silent for longest was closed"
         );
     }
 }

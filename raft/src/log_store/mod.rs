@@ -113,7 +113,7 @@ pub enum OpenError {
         folder: PathBuf,
     },
     /// It belongs to another member, cluster or epoch.
-    #[error("{} is of another manager, cluster or epoch than the key file beside it; put back what belongs together", file.display())]
+    #[error("{} belongs to another manager, cluster or epoch than the key file beside it; put back what belongs together", file.display())]
     Foreign {
         /// The file that says so.
         file: PathBuf,

@@ -1,8 +1,8 @@
-//! What waits to be written, and who writes it.
+//! The queue of changes that wait to be written, and the writer that flushes them.
 //!
-//! Changes show in the view at once. A flush takes what no frame tells yet, writes it without the lock, and then tells
-//! those who wait for it; what arrives meanwhile shares the next one. There is one flush at a time, in order; so a failed
-//! one ends them all.
+//! A change shows in the view at once. A flush takes the changes that are in no frame yet, writes them without holding the lock,
+//! and then wakes the callers that wait for them; changes that arrive meanwhile share the next flush. Flushes run one at a time
+//! and in order, so after one has failed no other runs.
 
 use std::collections::VecDeque;
 use std::io;
@@ -255,7 +255,9 @@ impl LogStore {
                 entries.extend(newest.cloned());
                 return match entries.iter().any(|entry| entry.log_id.index == from) {
                     true => Ok(entries),
-                    false => Err(damaged(format_args!("entry {from} is nowhere"))),
+                    false => Err(damaged(format_args!(
+                        "entry {from} is neither in memory nor on disk"
+                    ))),
                 };
             };
             drop(queue);

@@ -1,5 +1,5 @@
-//! Who leads, as something to act on: not what consensus calls a leader, but one that applied an entry of its own term,
-//! so that its state holds everything committed before, and that heard a quorum lately.
+//! Decides whether this replica may act as the leader. To be elected is not enough: it must have applied an entry of its own
+//! term, so that its state holds everything committed before, and it must have heard from a quorum lately.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

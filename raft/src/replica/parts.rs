@@ -1,4 +1,4 @@
-//! What a replica is made of, and how fast it is.
+//! What a replica needs to start: its store, its network and its timing, and why a start can fail.
 
 use std::io;
 use std::ops::Range;
@@ -112,7 +112,9 @@ pub enum StartError {
     #[error("the snapshot cannot be read")]
     Snapshot(#[source] io::Error),
     /// The snapshot is missing, or older than the log goes back.
-    #[error("the store is damaged: the log begins after entry {purged}, and no snapshot goes so far")]
+    #[error(
+        "the store is damaged: the log begins after entry {purged}, and no snapshot covers the entries up to there"
+    )]
     NoSnapshot {
         /// The last entry that the log does not hold any more.
         purged: u64,

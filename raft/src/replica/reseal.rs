@@ -1,5 +1,5 @@
-//! What a replica does so that nothing stays on its disk that a former data key opens: what goes on is written elsewhere,
-//! a snapshot covers what stands in the old place, and that is purged.
+//! Finishes a change of data keys, so that the former key opens nothing on disk: the log goes on in a new segment, a snapshot
+//! covers the entries of the old segments, and those are removed.
 
 use std::io;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,4 @@
-//! What changed: for watches that resume where they stopped, and for who follows the state.
+//! The recent changes of the state: for watches that resume where they stopped, and for code that compares two states.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

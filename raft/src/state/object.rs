@@ -1,4 +1,4 @@
-//! Typed looks at the state: an object under its id, all of a kind, those that refer to another.
+//! Typed access to the state: one object by its id, all objects of a kind, and the objects that refer to another.
 
 use bulkhead_proto::object::{Key, Reference, Stored};
 use bulkhead_proto::wire::object::Object as Any;

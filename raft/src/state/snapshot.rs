@@ -13,7 +13,7 @@ use super::{AuditLog, State, object};
 /// Why a snapshot is not taken.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    #[error("this does not begin as a state does")]
+    #[error("the snapshot's header is damaged")]
     Header,
     #[error("a record of the snapshot is damaged")]
     Record,
