@@ -222,9 +222,7 @@ pub struct Opener<'k> {
 
 impl fmt::Debug for Opener<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Opener")
-            .field("key", self.key)
-            .finish_non_exhaustive()
+        f.write_str("Opener(…)")
     }
 }
 

@@ -116,16 +116,9 @@ impl LeftOut {
         }
     }
 
+    /// Forgets the kinds whose time is over, and tells of those that were too many how many were left out.
     fn tell_now(&self) {
-        // Written once the lock is free: these lines are counted, too.
-        for (said, lines) in self.take(self.clock.monotonic()) {
-            tracing::warn!(lines, said, "further lines like this one were left out");
-        }
-    }
-
-    /// The kinds whose time is over and that were too many, with the number of those left out. All others are forgotten.
-    fn take(&self, now: Duration) -> Vec<(String, u64)> {
-        let mut over = Vec::new();
+        let (now, mut over) = (self.clock.monotonic(), Vec::new());
         self.kinds().retain(|_, kind| {
             let goes_on = now < kind.since + SPAN;
             if !goes_on && kind.lines > LINES {
@@ -133,7 +126,10 @@ impl LeftOut {
             }
             goes_on
         });
-        over
+        // Written once the lock is free: these lines are counted, too.
+        for (said, lines) in over {
+            tracing::warn!(lines, said, "further lines like this one were left out");
+        }
     }
 
     /// Whether one more line of this place is written.

@@ -133,29 +133,24 @@ fn hash(before: &[u8; 32], record: &AuditRecord) -> [u8; 32] {
     let mut hasher = Sha256::new();
     hasher.update(DOMAIN);
     hasher.update(before);
-    let reference = |reference: &Option<crate::wire::ObjectRef>| match reference {
-        Some(it) => (i64::from(it.kind), it.id.clone()),
-        None => (0, Vec::new()),
-    };
-    let (object_kind, object_id) = reference(object);
-    let (related_kind, related_id) = reference(related);
+    let [object, related] = [object, related].map(|it| it.clone().unwrap_or_default());
     let mut number = |value: [u8; 8]| hasher.update(value);
     number(sequence.to_le_bytes());
     number(index.to_le_bytes());
     number(at.to_le_bytes());
     number(i64::from(*action).to_le_bytes());
-    number(object_kind.to_le_bytes());
+    number(i64::from(object.kind).to_le_bytes());
     number(i64::from(*role).to_le_bytes());
-    number(related_kind.to_le_bytes());
+    number(i64::from(related.kind).to_le_bytes());
     number(until.to_le_bytes());
     number(count.to_le_bytes());
     for bytes in [
         actor.as_bytes(),
         actor_name.as_bytes(),
         request_id,
-        &object_id,
+        &object.id,
         name.as_bytes(),
-        &related_id,
+        &related.id,
         related_name.as_bytes(),
         key_id,
         address.as_bytes(),

@@ -20,12 +20,10 @@ pub const SHORT_ID_CHARS: usize = 12;
 
 /// What somebody typed to name an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Selector<'a>(Means<'a>);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Means<'a> {
+pub enum Selector<'a> {
     /// The one id; none where the text has the shape of an id, and is none.
     Id(Option<[u8; ID_BYTES]>),
+    /// A name, or the start of an id.
     NameOrStart(&'a str),
 }
 
@@ -33,23 +31,20 @@ impl<'a> Selector<'a> {
     /// Reads what was typed.
     pub fn parse(text: &'a str) -> Self {
         let decoded = match is_id(text) {
-            false => return Self(Means::NameOrStart(text)),
+            false => return Self::NameOrStart(text),
             true if text.len() == ID_CHARS => base32_lower().decode(text.as_bytes()),
             true => HEXLOWER_PERMISSIVE.decode(text.as_bytes()),
         };
-        Self(Means::Id(decoded.ok().and_then(|id| id.try_into().ok())))
+        Self::Id(decoded.ok().and_then(|id| id.try_into().ok()))
     }
 
     /// Whether the object of this id, and of this name if its kind has names, is meant.
     pub fn means(&self, id: &[u8], name: Option<&str>) -> bool {
-        match (self.0, name) {
-            (Means::Id(meant), _) => meant.is_some_and(|meant| meant == id),
-            (Means::NameOrStart(text), None) => {
-                !text.is_empty() && base32_lower().encode(id).starts_with(text)
-            }
-            (Means::NameOrStart(text), Some(name)) => {
-                text == name || starts_id(text, &base32_lower().encode(id))
-            }
+        let written = || base32_lower().encode(id);
+        match (*self, name) {
+            (Self::Id(meant), _) => meant.is_some_and(|meant| meant == id),
+            (Self::NameOrStart(text), None) => !text.is_empty() && written().starts_with(text),
+            (Self::NameOrStart(text), Some(name)) => text == name || starts_id(text, &written()),
         }
     }
 }

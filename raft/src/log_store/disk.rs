@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bulkhead_proto::wire::LogRecord;
 use prost::Message as _;
 
-use super::files::{BLOCK_BYTES, Mark, Spares, header, segment_name};
+use super::files::{BLOCK_BYTES, Mark, Spares, segment_name, write_header};
 use super::view::{FrameRef, end, stands};
 use super::{Durable, WriteError};
 use crate::encryption::{HEADER_BYTES, Part, Place, TAG_BYTES};
@@ -122,7 +122,7 @@ impl Disk {
     /// segments alone. Gives the new one's name.
     pub(super) fn begin_anew(&mut self) -> Result<u64, WriteError> {
         let name = self.tail.next.number;
-        let begun = self.spares.discard().and_then(|()| header::write(&self.store));
+        let begun = self.spares.discard().and_then(|()| write_header(&self.store));
         begun.map_err(|error| self.failed(name, error))?;
         self.rotate()?;
         self.put(&self.tail.state.clone())?;

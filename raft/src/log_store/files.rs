@@ -12,6 +12,7 @@ use std::sync::Mutex;
 
 use super::OpenError;
 use super::disk::Held;
+use crate::encryption::{Frame, HEADER_BYTES, Part, Place};
 use crate::file_system::{File, OpenMode, read_file, replace_file};
 use crate::lock;
 use crate::store::Store;
@@ -54,51 +55,46 @@ pub(super) fn preallocate(store: &Store, name: &str) -> io::Result<Box<dyn File>
     Ok(file)
 }
 
-/// Whose store a folder holds: the ids in the clear, so that a refusal can tell them apart, then a frame that only the right
+const MAGIC: &[u8; 8] = b"BHLOG\0\0\x02";
+
+fn ids(store: &Store) -> Vec<u8> {
+    let sealing = &store.sealing;
+    let (epoch, member) = (sealing.cluster_epoch.to_le_bytes(), sealing.member.to_le_bytes());
+    [&MAGIC[..], &sealing.store, &epoch, &member].concat()
+}
+
+/// Writes whose store a folder holds: the ids in the clear, so that a refusal can tell them apart, then a frame that only the right
 /// key opens.
-pub(super) mod header {
-    use super::{OpenError, STORE, Store, io, read_file, replace_file};
-    use crate::encryption::{Frame, HEADER_BYTES, Part, Place};
+pub(super) fn write_header(store: &Store) -> io::Result<()> {
+    let mut frame = vec![0; HEADER_BYTES];
+    let place = Place::first(Part::Header);
+    store.sealing.seal(&*store.entropy, place, &mut frame)?;
+    let mut content = [ids(store), frame].concat();
+    content.extend(crc32c::crc32c(&content).to_le_bytes());
+    replace_file(&*store.fs, &store.folder.join(STORE), &content)
+}
 
-    const MAGIC: &[u8; 8] = b"BHLOG\0\0\x02";
-
-    fn ids(store: &Store) -> Vec<u8> {
-        let sealing = &store.sealing;
-        let (epoch, member) = (sealing.cluster_epoch.to_le_bytes(), sealing.member.to_le_bytes());
-        [&MAGIC[..], &sealing.store, &epoch, &member].concat()
+/// Whether the folder holds a store, and then that it is this one.
+pub(super) fn check_header(store: &Store) -> Result<bool, OpenError> {
+    let file = store.folder.join(STORE);
+    let content = match read_file(&*store.fs, &file, 4096) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        read => read.map_err(OpenError::io(&file))?,
+    };
+    let ids = ids(store);
+    let whole = content.split_last_chunk::<4>();
+    let whole = whole.filter(|(rest, sum)| crc32c::crc32c(rest).to_le_bytes() == **sum);
+    let Some((found, frame)) = whole.and_then(|(rest, _)| rest.split_at_checked(ids.len())) else {
+        return Err(OpenError::damaged(&file, 0, "its checksum does not match"));
+    };
+    if !found.starts_with(MAGIC) {
+        return Err(OpenError::Format { file });
     }
-
-    pub(in super::super) fn write(store: &Store) -> io::Result<()> {
-        let mut frame = vec![0; HEADER_BYTES];
-        let place = Place::first(Part::Header);
-        store.sealing.seal(&*store.entropy, place, &mut frame)?;
-        let mut content = [ids(store), frame].concat();
-        content.extend(crc32c::crc32c(&content).to_le_bytes());
-        replace_file(&*store.fs, &store.folder.join(STORE), &content)
+    if found != ids {
+        return Err(OpenError::Foreign { file });
     }
-
-    /// Whether the folder holds a store, and then that it is this one.
-    pub(in super::super) fn check(store: &Store) -> Result<bool, OpenError> {
-        let file = store.folder.join(STORE);
-        let content = match read_file(&*store.fs, &file, 4096) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            read => read.map_err(OpenError::io(&file))?,
-        };
-        let ids = ids(store);
-        let whole = content.split_last_chunk::<4>();
-        let whole = whole.filter(|(rest, sum)| crc32c::crc32c(rest).to_le_bytes() == **sum);
-        let Some((found, frame)) = whole.and_then(|(rest, _)| rest.split_at_checked(ids.len())) else {
-            return Err(OpenError::damaged(&file, 0, "its checksum does not match"));
-        };
-        if !found.starts_with(MAGIC) {
-            return Err(OpenError::Format { file });
-        }
-        if found != ids {
-            return Err(OpenError::Foreign { file });
-        }
-        let opened = Frame::read(Part::Header, frame).and_then(|frame| store.sealing.open(&frame));
-        opened.map(|_| true).map_err(|_| OpenError::Key { file })
-    }
+    let opened = Frame::read(Part::Header, frame).and_then(|frame| store.sealing.open(&frame));
+    opened.map(|_| true).map_err(|_| OpenError::Key { file })
 }
 
 /// The sequence of the last acknowledged frame, in a fixed place that is overwritten after each flush and never synced
@@ -114,13 +110,9 @@ pub(super) struct Mark {
 impl Mark {
     const BYTES: usize = 4 + 8 + 16;
 
-    fn encode(store: &[u8; 16], sequence: u64) -> [u8; Self::BYTES] {
-        let mut bytes = [0; Self::BYTES];
-        bytes[4..12].copy_from_slice(&sequence.to_le_bytes());
-        bytes[12..].copy_from_slice(store);
-        let sum = crc32c::crc32c(&bytes[4..]);
-        bytes[..4].copy_from_slice(&sum.to_le_bytes());
-        bytes
+    fn encode(store: &[u8; 16], sequence: u64) -> Vec<u8> {
+        let said = [&sequence.to_le_bytes()[..], store].concat();
+        [&crc32c::crc32c(&said).to_le_bytes()[..], &said].concat()
     }
 
     /// A durable mark that says that nothing was acknowledged; durable but for its name.
@@ -143,7 +135,7 @@ impl Mark {
         })?;
         let sequence = u64::from_le_bytes(bytes[4..12].try_into().expect("eight bytes"));
         let store = store.sealing.store;
-        match bytes == Self::encode(&store, sequence) {
+        match bytes[..] == Self::encode(&store, sequence) {
             true => Ok((Self { file, store }, sequence)),
             false => Err(damaged()),
         }

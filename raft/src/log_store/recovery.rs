@@ -16,7 +16,7 @@ use bulkhead_proto::wire::LogRecord;
 use prost::Message as _;
 
 use super::disk::{Disk, Tail};
-use super::files::{self, BLOCK_BYTES, MARK, Mark, STORE, Spares, header, segment_name, segment_of};
+use super::files::{self, BLOCK_BYTES, MARK, Mark, STORE, Spares, segment_name, segment_of};
 use super::view::{View, after, end};
 use super::{Durable, OpenError};
 use crate::encoding::{Malformed, to_id};
@@ -38,7 +38,7 @@ pub(super) fn open(store: &Store) -> Result<(Disk, View), OpenError> {
         },
         _ => OpenError::io(folder)(source),
     })?;
-    if !header::check(store)? {
+    if !files::check_header(store)? {
         refuse_remains(store)?;
         if store.log.made {
             return Err(OpenError::Missing {
@@ -138,7 +138,7 @@ fn create(store: &Store) -> io::Result<()> {
     file.write_all_at(&empty, 0)?;
     file.sync_data()?;
     fs.sync_directory(folder)?;
-    header::write(store)
+    files::write_header(store)
 }
 
 fn read_segment(fs: &dyn FileSystem, path: &Path) -> Result<(Box<dyn File>, Vec<u8>), OpenError> {
