@@ -8,14 +8,8 @@ use crate::proposer::ProposeError;
 
 /// An error with its causes, for the local log: the wire says less.
 pub fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
-        cause = error.source();
-    }
-    text
+    let causes = std::iter::successors(error.source(), |cause| cause.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
 /// A refusal of what cannot be done as things stand: something else comes first.
@@ -45,26 +39,23 @@ pub(crate) fn no_quorum(message: impl AsRef<str>, hint: impl AsRef<str>) -> Stat
 
 /// A change that has no outcome.
 pub fn not_proposed(error: &ProposeError) -> Status {
-    let (code, grpc, hint) = match error {
+    let (code, hint) = match error {
         ProposeError::NoLeader | ProposeError::TermOver => (
             Code::NoQuorum,
-            tonic::Code::Unavailable,
             "try again; `bulkhead cluster status` says who is missing",
         ),
-        ProposeError::Busy => (Code::Busy, tonic::Code::ResourceExhausted, "try again shortly"),
+        ProposeError::Busy => (Code::Busy, "try again shortly"),
         ProposeError::Full => (
             Code::StorageFull,
-            tonic::Code::ResourceExhausted,
             "free some space under the data folder of the leading manager",
         ),
-        ProposeError::TooLarge { .. } => (Code::OverLimit, tonic::Code::InvalidArgument, "make it smaller"),
+        ProposeError::TooLarge { .. } => (Code::OverLimit, "make it smaller"),
         ProposeError::Unknown => (
             Code::OutcomeUnknown,
-            tonic::Code::Unavailable,
             "ask again with the same request id, or look whether it was made",
         ),
     };
-    refuse(code, grpc, error.to_string(), hint)
+    code.refuse(error.to_string(), hint)
 }
 
 /// Other changes came before this one, however often it was decided again.
@@ -80,9 +71,7 @@ pub(crate) fn overtaken() -> Status {
 /// What went wrong is in this manager's log; a caller can do nothing with it.
 pub fn internal(what: &'static str, error: &dyn std::error::Error) -> Status {
     tracing::error!(error = chain(error), "{what}");
-    refuse(
-        Code::Internal,
-        tonic::Code::Internal,
+    Code::Internal.refuse(
         format!("this manager {what}"),
         "see this manager's log, and try another manager",
     )

@@ -381,6 +381,38 @@ impl wire::Listed {
     }
 }
 
+impl wire::Task {
+    /// The observed state. A task that has no status yet is pending.
+    pub fn state(&self) -> TaskState {
+        match self.status.as_ref().map(wire::TaskStatus::state) {
+            None | Some(TaskState::Unspecified) => TaskState::Pending,
+            Some(state) => state,
+        }
+    }
+
+    /// Whether the task has not ended, as far as the cluster knows.
+    pub fn is_live(&self) -> bool {
+        self.state() < TaskState::Complete
+    }
+
+    /// Whether the task runs, which it does once its health check has passed, and was not asked to stop.
+    pub fn is_serving(&self) -> bool {
+        self.state() == TaskState::Running && self.desired() == wire::DesiredState::Running
+    }
+}
+
+impl wire::Service {
+    /// The spec with this version number, if the service still keeps it.
+    pub fn spec(&self, number: u64) -> Option<&wire::ServiceSpec> {
+        self.versions.iter().find(|it| it.number == number)?.spec.as_ref()
+    }
+
+    /// How far the newest update is; unspecified where there was none.
+    pub fn update_state(&self) -> wire::UpdateState {
+        self.update.as_ref().map(|it| it.state()).unwrap_or_default()
+    }
+}
+
 /// The spec that a service should have now.
 pub fn newest(service: &wire::Service) -> Option<&wire::ServiceSpec> {
     service.versions.last()?.spec.as_ref()

@@ -20,6 +20,26 @@ pub fn refuse(code: Code, grpc: tonic::Code, message: impl AsRef<str>, hint: imp
     status
 }
 
+impl Code {
+    /// A refusal with the gRPC code that usually goes with this one. [`refuse`] takes any other.
+    pub fn refuse(self, message: impl AsRef<str>, hint: impl AsRef<str>) -> Status {
+        let grpc = match self {
+            Code::BadField | Code::OverLimit | Code::Invalid => tonic::Code::InvalidArgument,
+            Code::BadRoot | Code::BadCertificateRequest => tonic::Code::InvalidArgument,
+            Code::Denied | Code::UnknownCaller | Code::CertificateTime => tonic::Code::PermissionDenied,
+            Code::NoQuorum | Code::OutcomeUnknown | Code::NotReady => tonic::Code::Unavailable,
+            Code::Unreachable | Code::SignerFails => tonic::Code::Unavailable,
+            Code::Busy | Code::StorageFull => tonic::Code::ResourceExhausted,
+            Code::NotFound => tonic::Code::NotFound,
+            Code::NameTaken => tonic::Code::AlreadyExists,
+            Code::Conflict => tonic::Code::Aborted,
+            Code::Internal => tonic::Code::Internal,
+            _ => tonic::Code::FailedPrecondition,
+        };
+        refuse(self, grpc, message, hint)
+    }
+}
+
 /// Which refusal an answer is; none where it is no refusal of ours.
 pub fn code(status: &Status) -> Option<Code> {
     let named = status.metadata().get(CODE_KEY)?.to_str().ok()?;

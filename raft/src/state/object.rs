@@ -80,6 +80,21 @@ impl State {
         T::of(self.get(key)?)
     }
 
+    /// The object of this kind with this id, as another object or a request names it.
+    pub fn by_id<T: Stored>(&self, id: &[u8]) -> Option<&T> {
+        self.one(Key::parse(T::KIND, id)?)
+    }
+
+    /// The object of this kind that has the name.
+    pub fn named<T: Stored>(&self, name: &str) -> Option<&T> {
+        T::of(self.by_name(T::KIND, name)?)
+    }
+
+    /// The objects of this kind that refer to `target`, like the tasks of a service.
+    pub fn users_of<'a, T: Stored>(&'a self, target: &'a impl Stored) -> impl Iterator<Item = &'a T> {
+        target.key().into_iter().flat_map(|key| self.users(key))
+    }
+
     /// All objects of this kind, by id.
     pub fn all<T: Stored>(&self) -> impl Iterator<Item = &T> {
         self.list(T::KIND).filter_map(|object| T::of(object))
