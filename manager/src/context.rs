@@ -87,7 +87,6 @@ impl Context {
     /// Notes what a node was refused, in words that it did not choose.
     pub(crate) fn refused(&self, caller: &Principal, what: &'static str) {
         tracing::warn!(target: "audit", caller = caller.actor, what, "refused");
-        let from = caller.address.map(|it| it.ip());
-        self.notes.refused(&caller.actor, from, what);
+        self.notes.refused(&caller.actor, caller.ip(), what);
     }
 }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use bulkhead_raft::Replica;
 use bulkhead_raft::runtime::watch::Receiver;
+use bulkhead_raft::state::State;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
@@ -47,4 +49,19 @@ impl Looks {
 pub(crate) struct Look {
     /// Whether it came by itself, and not because something was applied.
     pub(crate) is_due: bool,
+}
+
+/// Shows `look` each new state with the one that it saw before, until it is to stop. The first one is compared with the empty state.
+pub(crate) async fn follow(replica: &Replica, stop: &CancellationToken, look: impl Fn(&State, &State)) {
+    let (mut applied, mut seen) = (replica.applied(), State::default());
+    loop {
+        let state = replica.state();
+        look(&state, &seen);
+        seen = state;
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => return,
+            changed = applied.changed() => if changed.is_err() { return },
+        }
+    }
 }

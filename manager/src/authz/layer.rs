@@ -14,8 +14,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::guard::Guarded;
-use super::right::Right;
+use super::guard::{Guarded, Right};
 use super::{Decision, KeyState, Listing, Principal, ReplicaAge, decide, denied, rotated, stale, unlisted};
 use crate::audit::Notes;
 use crate::ca::clone::{self, Shown};
@@ -28,40 +27,19 @@ const HEALTH: &str = "/grpc.health.v1.Health/";
 
 /// Puts [`Authz`] before every service of a server.
 #[derive(Debug, Clone)]
-pub struct AuthzLayer(Arc<Parts>);
+pub(crate) struct AuthzLayer(pub(crate) Arc<Gate>);
 
+/// What calls are judged by.
 #[derive(Debug)]
-struct Parts {
-    cluster: ClusterId,
-    listing: Listing,
-    fresh: Fresh,
-    peers: Peers,
-    clock: Arc<dyn Clock>,
-    notes: Notes,
-    stop: CancellationToken,
-}
-
-impl AuthzLayer {
-    /// Decides for this cluster; `stop` ends every open stream.
-    pub(crate) fn new(
-        cluster: ClusterId,
-        listing: Listing,
-        fresh: Fresh,
-        peers: Peers,
-        clock: Arc<dyn Clock>,
-        notes: Notes,
-        stop: CancellationToken,
-    ) -> Self {
-        Self(Arc::new(Parts {
-            cluster,
-            listing,
-            fresh,
-            peers,
-            clock,
-            notes,
-            stop,
-        }))
-    }
+pub(crate) struct Gate {
+    pub(crate) cluster: ClusterId,
+    pub(crate) listing: Listing,
+    pub(crate) fresh: Fresh,
+    pub(crate) peers: Peers,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) notes: Notes,
+    /// Ends every open stream.
+    pub(crate) stop: CancellationToken,
 }
 
 impl<S> Layer<S> for AuthzLayer {
@@ -69,7 +47,7 @@ impl<S> Layer<S> for AuthzLayer {
 
     fn layer(&self, inner: S) -> Authz<S> {
         Authz {
-            parts: self.0.clone(),
+            gate: self.0.clone(),
             inner,
         }
     }
@@ -77,8 +55,8 @@ impl<S> Layer<S> for AuthzLayer {
 
 /// A service behind the layer.
 #[derive(Debug, Clone)]
-pub struct Authz<S> {
-    parts: Arc<Parts>,
+pub(crate) struct Authz<S> {
+    gate: Arc<Gate>,
     inner: S,
 }
 
@@ -99,16 +77,23 @@ where
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let waiting = self.inner.clone();
         let mut ready = std::mem::replace(&mut self.inner, waiting);
-        let parts = self.parts.clone();
+        let gate = self.gate.clone();
         async move {
+            // Without what the connection proved nobody is anybody.
+            let principal = match request.extensions().get::<ConnectInfo>() {
+                Some(it) => Principal::new(&it.peer, it.address, it.opened_ms),
+                None => Principal::new(&Peer::Anonymous, None, 0),
+            };
             let path = request.uri().path().to_owned();
             let method = Method::from_path(&path);
-            let principal = match parts.authorise(&path, method, request.extensions().get()).await {
-                Ok(principal) => principal,
-                Err(status) => return Ok(status.into_http()),
-            };
-            let right = method.and_then(|method| parts.right(method, &principal));
-            let stop = parts.stop.clone();
+            if let Err(status) = gate.authorise(&path, method, &principal).await {
+                return Ok(status.into_http());
+            }
+            let stop = gate.stop.clone();
+            let right = method.is_some_and(needs_right).then(|| Right {
+                gate,
+                principal: principal.clone(),
+            });
             request.extensions_mut().insert(principal);
             let answer = ready.call(request).await?;
             Ok(answer.map(|body| Body::new(Guarded::new(body, right, stop))))
@@ -117,45 +102,48 @@ where
     }
 }
 
-impl Parts {
+/// Whether the answer lasts only as long as its caller's right. It does not where no list decides, or the service does so for each message, or where
+/// the call is what ends the right: whoever withdraws is to hear that it did.
+fn needs_right(method: Method) -> bool {
+    method != Method::DispatcherWithdraw && method.standing() == Standing::Listed
+}
+
+impl Gate {
     async fn authorise(
         &self,
         path: &str,
         method: Option<Method>,
-        connection: Option<&ConnectInfo>,
-    ) -> Result<Principal, Status> {
-        // Without what the connection proved nobody is anybody.
-        let (peer, address, opened_ms) = connection.map_or((&Peer::Anonymous, None, 0), |it| {
-            (&it.peer, it.address, it.opened_ms)
-        });
-        let principal = Principal::new(peer, address, opened_ms);
+        principal: &Principal,
+    ) -> Result<(), Status> {
+        let (actor, address) = (&principal.actor, principal.address);
         let standing = method.map(Method::standing);
-        if let Peer::Node(certificate) = peer
+        if let Some(certificate) = &principal.certificate
             && !matches!(standing, Some(Standing::None | Standing::Member))
             && self.listing.is_dropped(certificate)
         {
             return Err(rotated());
         }
         let refused = match method {
-            Some(method) => match self.decide(method, peer, &principal).await {
+            Some(method) => match self.decide(method, principal).await {
                 Decision::Allowed => {
                     if standing == Some(Standing::Member) {
-                        self.watch_for_clones(&principal);
+                        self.watch_for_clones(principal);
                     }
-                    return Ok(principal);
+                    return Ok(());
                 }
                 Decision::Clone => {
-                    self.watch_for_clones(&principal);
-                    tracing::warn!(target: "audit", path, actor = principal.actor, ?address, "call with a superseded key refused");
+                    self.watch_for_clones(principal);
+                    tracing::warn!(target: "audit", path, actor, ?address, "call with a superseded key refused");
                     return Err(clone::refused());
+                }
+                Decision::Unavailable => {
+                    tracing::debug!(path, actor, "call put off: this manager's replica is not fresh");
+                    return Err(stale());
                 }
                 Decision::Denied => denied(principal.caller),
                 Decision::Unlisted => unlisted(principal.caller),
-                Decision::Unavailable => stale(),
             },
-            None if path.starts_with(HEALTH) && principal.caller != Caller::Anonymous => {
-                return Ok(principal);
-            }
+            None if path.starts_with(HEALTH) && principal.caller != Caller::Anonymous => return Ok(()),
             None => refuse(
                 Code::Unsupported,
                 tonic::Code::Unimplemented,
@@ -163,54 +151,41 @@ impl Parts {
                 "use programs of the same version",
             ),
         };
-        match refused.code() {
-            tonic::Code::Unavailable => {
-                tracing::debug!(
-                    path,
-                    actor = principal.actor,
-                    "call put off: this manager's replica is not fresh"
-                )
-            }
-            _ => {
-                let from = address.map(|it| it.to_string()).unwrap_or_default();
-                // Only a path that is ours: the caller chose the others.
-                let called = method.map_or("no method of ours", Method::path);
-                tracing::warn!(target: "audit", path = called, actor = principal.actor, address = from, "call denied");
-                let from = address.map(|it| it.ip());
-                self.notes
-                    .refused(&principal.actor, from, format_args!("call: {called}"));
-            }
-        }
+        let address = address.map(|it| it.to_string()).unwrap_or_default();
+        // Only a path that is ours: the caller chose the others.
+        let path = method.map_or("no method of ours", Method::path);
+        tracing::warn!(target: "audit", path, actor, address, "call denied");
+        self.notes
+            .refused(actor, principal.ip(), format_args!("call: {path}"));
         Err(refused)
     }
 
     /// Tells of the caller where its key is superseded.
     fn watch_for_clones(&self, principal: &Principal) {
-        if let (Some(subject), Some(key)) = (&principal.subject, principal.key_id)
+        if let Some(certificate) = &principal.certificate
             && self.fresh.is_fresh()
-            && self.listing.of(subject, key, principal.opened_ms) == KeyState::Superseded
+            && self.key(principal) == KeyState::Superseded
         {
             self.notes.saw_clone(Shown {
-                node: subject.node,
-                key,
-                address: principal.address.map(|it| it.ip()),
+                node: certificate.subject().node,
+                key: certificate.key_id(),
+                address: principal.ip(),
                 opened_ms: principal.opened_ms,
             });
         }
     }
 
-    async fn decide(&self, method: Method, peer: &Peer, principal: &Principal) -> Decision {
-        if let Peer::Node(certificate) = peer {
+    async fn decide(&self, method: Method, principal: &Principal) -> Decision {
+        if let Some(certificate) = &principal.certificate {
             let listed = !matches!(method.standing(), Standing::None | Standing::Member);
             // The handshake saw it valid; the connection may be older than the certificate's end.
-            let now = i64::try_from(self.clock.wall_millis()).unwrap_or(i64::MAX);
-            let expired = listed && now > certificate.not_after_ms();
+            let expired = listed && self.clock.now_ms() > certificate.not_after_ms();
             if certificate.subject().cluster != self.cluster || expired {
                 return Decision::Denied;
             }
         }
         let first = self.decide_now(method, principal);
-        let known = || !matches!(self.key(principal), KeyState::Unknown | KeyState::Superseded);
+        let known = || self.key(principal) == KeyState::Listed;
         if first == Decision::Allowed && method.sees_latest() {
             return match self.fresh.see_latest(&self.peers).await {
                 true => self.decide_now(method, principal),
@@ -233,27 +208,10 @@ impl Parts {
         decide(method, principal.caller, self.key(principal), age)
     }
 
-    fn key(&self, principal: &Principal) -> KeyState {
-        match (&principal.subject, principal.key_id) {
-            (Some(subject), Some(key)) => self.listing.of(subject, key, principal.opened_ms),
-            _ => KeyState::Unknown,
-        }
-    }
-
-    /// What an open stream needs; nothing where no list decides, or the service does so for each message, or where the call is
-    /// what ends it: whoever withdraws is to hear that it did.
-    fn right(&self, method: Method, principal: &Principal) -> Option<Right> {
-        if method == Method::DispatcherWithdraw || method.standing() != Standing::Listed {
-            return None;
-        }
-        Some(Right {
-            fresh: self.fresh.clone(),
-            listing: self.listing.clone(),
-            clock: self.clock.clone(),
-            caller: principal.caller,
-            key: principal.subject.zip(principal.key_id),
-            opened_ms: principal.opened_ms,
-            certificate: principal.certificate.clone(),
+    /// What the state says now about the key of a caller.
+    pub(super) fn key(&self, principal: &Principal) -> KeyState {
+        principal.certificate.as_ref().map_or(KeyState::Unknown, |it| {
+            self.listing.of(&it.subject(), it.key_id(), principal.opened_ms)
         })
     }
 }

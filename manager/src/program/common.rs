@@ -9,7 +9,7 @@ use tonic::service::Routes;
 use super::machine::Machine;
 use super::tasks::Tasks;
 use crate::audit;
-use crate::authz::{AuthzLayer, Listing};
+use crate::authz::{AuthzLayer, Gate, Listing};
 use crate::ca::signer::{self, Signers};
 use crate::ca::{self, Ca, EnrolmentService};
 use crate::context::Context;
@@ -110,15 +110,15 @@ impl Common {
     /// The services, which end with these tasks.
     pub(crate) fn services(&self, identity: &Identity, tasks: &mut Tasks) -> Result<Services, KeyError> {
         let (context, registry) = (self.context.clone(), self.registry.clone());
-        let authz = AuthzLayer::new(
-            identity.subject().cluster,
-            self.listing.clone(),
-            context.fresh.clone(),
-            self.peers.clone(),
-            context.clock.clone(),
-            context.notes.clone(),
-            tasks.stop(),
-        );
+        let authz = AuthzLayer(Arc::new(Gate {
+            cluster: identity.subject().cluster,
+            listing: self.listing.clone(),
+            fresh: context.fresh.clone(),
+            peers: self.peers.clone(),
+            clock: context.clock.clone(),
+            notes: context.notes.clone(),
+            stop: tasks.stop(),
+        }));
         let (health, health_loop) = control_api::health(context.fresh.clone(), tasks.stop());
         tasks.spawn("the health service", health_loop);
         let control = Control::new(control_api::Parts {
