@@ -49,12 +49,9 @@ impl Kind {
     }
 
     fn is_like(&self, note: &AuditNote) -> bool {
-        let count = self.note.count;
-        self.note
-            == AuditNote {
-                count,
-                ..note.clone()
-            }
+        let own = &self.note;
+        (own.action, &own.actor, &own.address, &own.detail)
+            == (note.action, &note.actor, &note.address, &note.detail)
     }
 
     fn is_waiting(&self, now: Duration) -> bool {
@@ -204,11 +201,8 @@ impl Notes {
 pub(crate) async fn commit(context: Arc<Context>, stop: CancellationToken) {
     let mut looks = Looks::each(GATHER, &stop);
     while looks.next().await {
-        let notes = context.notes.lock().take(context.clock.monotonic()).into_iter();
-        let changes = notes.map(|note| Change {
-            change: Some(Step::Note(note)),
-        });
-        let changes: Vec<Change> = changes.collect();
+        let notes = context.notes.lock().take(context.clock.monotonic());
+        let changes: Vec<Change> = notes.into_iter().map(|it| Step::Note(it).into()).collect();
         if changes.is_empty() {
             continue;
         }

@@ -5,7 +5,7 @@ pub mod authz;
 mod backup;
 pub mod ca;
 pub mod context;
-pub mod control_api;
+mod control_api;
 pub mod dispatcher;
 mod exchange;
 pub mod freshness;

@@ -4,8 +4,8 @@ use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{
     Kind, Node, PublishMode, PublishedPort, Role as WireRole, Service, ServiceSpec, Task, Volume,
 };
-use bulkhead_proto::{NodeId, Role, ServiceId};
-use bulkhead_raft::state::{Key, State};
+use bulkhead_proto::{NodeId, Role};
+use bulkhead_raft::state::{Key, State, newest};
 
 /// All managers, by id.
 pub fn managers(state: &State) -> impl Iterator<Item = &Node> {
@@ -47,12 +47,12 @@ pub fn taken_port<'a>(
     })
 }
 
-/// The spec that a task was made from, and its service.
-pub fn spec_of<'a>(state: &'a State, task: &Task) -> Option<(&'a Service, &'a ServiceSpec)> {
-    let service = state.service(ServiceId::try_from(task.service_id.as_slice()).ok()?)?;
-    let version = service
-        .versions
-        .iter()
-        .find(|it| it.number == task.spec_version)?;
-    Some((service, version.spec.as_ref()?))
+/// The spec that a task was made from; none if that version is gone.
+pub fn spec_of<'a>(state: &'a State, task: &Task) -> Option<&'a ServiceSpec> {
+    state.by_id::<Service>(&task.service_id)?.spec(task.spec_version)
+}
+
+/// The newest spec of a task's service, which has the service's name and says who may call it.
+pub fn newest_of<'a>(state: &'a State, task: &Task) -> Option<&'a ServiceSpec> {
+    newest(state.by_id(&task.service_id)?)
 }

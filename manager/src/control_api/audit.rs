@@ -1,33 +1,19 @@
 //! The audit log, page by page.
 
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{AuditAction, AuditNote, AuditRecord, ListAuditResponse, change::Change};
+use bulkhead_proto::wire::{AuditRecord, ListAuditResponse};
 use bulkhead_raft::state::State;
 
 /// The kept records after this one, as many as one answer holds: with every text at its limit still half a message.
 pub(super) fn list(state: &State, after: u64) -> ListAuditResponse {
     let log = state.audit();
+    let records = log.since(after).take(limits::LIST_ENTRIES);
     ListAuditResponse {
         index: state.index(),
-        records: log
-            .since(after)
-            .take(limits::LIST_ENTRIES)
-            .map(|it| AuditRecord::clone(it))
-            .collect(),
+        records: records.map(|it| AuditRecord::clone(it)).collect(),
         anchor: Some(log.anchor().to_wire()),
         head: Some(log.head().to_wire()),
     }
-}
-
-/// The note that an operator was shown the unlock key.
-pub(super) fn shown(actor: &str, generation: u32) -> Change {
-    Change::Note(AuditNote {
-        action: AuditAction::Access.into(),
-        actor: actor.to_owned(),
-        detail: format!("unlock key {generation} was shown"),
-        count: 1,
-        ..Default::default()
-    })
 }
 
 #[cfg(test)]

@@ -7,8 +7,9 @@ use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use tonic::Status;
 
-use super::{Parts, check, cluster};
+use super::{check, cluster};
 use crate::backup::{MakeError, make};
+use crate::context::Context;
 use crate::refusal::{internal, unmet};
 
 /// The cluster whose backups are sealed to this key from now on.
@@ -48,20 +49,26 @@ pub(super) fn set_key(
 
 /// The backup of the newest state, part by part.
 pub(super) fn create(
-    parts: &Parts,
+    context: &Context,
     actor: &str,
-    now_ms: i64,
 ) -> Result<BoxStream<'static, Result<BackupChunk, Status>>, Status> {
-    let state = parts.replica.state();
+    let state = context.replica.state();
     let cluster = cluster(&state)?;
-    let made = make(&state, cluster, &parts.key_ring, &*parts.entropy, now_ms).map_err(|error| match error {
-        MakeError::NoRecoveryKey => unmet(Code::NoRecoveryKey, "the cluster has no recovery key, so nobody could open a backup",
+    let made = make(
+        &state,
+        cluster,
+        &context.key_ring,
+        &*context.entropy,
+        context.now_ms(),
+    );
+    let made = made.map_err(|error| match error {
+        MakeError::NoRecoveryKey => Code::NoRecoveryKey.refuse("the cluster has no recovery key, so nobody could open a backup",
             "on a manager's machine: `bulkhead --socket DIR/manager.sock cluster recovery-key create -o FILE`; keep that file elsewhere",
         ),
         error => internal("cannot make a backup", &error),
     })?;
     tracing::info!(target: "audit", actor, index = state.index(), "a backup is made");
-    let fresh = parts.fresh.clone();
+    let fresh = context.fresh.clone();
     // Sealed or not, all of the cluster is in it: who asks must be listed until its last part has left.
     let sent = move |data| match fresh.is_fresh() {
         true => Ok(BackupChunk { data }),

@@ -2,20 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_proto::wire::{ListCallsResponse, LogRequest, Node, SeenCall, Service, ServiceSpec, Task};
-use bulkhead_proto::{NodeId, limits, policy};
-use bulkhead_raft::state::{State, newest};
+use bulkhead_proto::wire::{ListCallsResponse, LogRequest, SeenCall, Service, ServiceSpec};
+use bulkhead_proto::{limits, policy};
+use bulkhead_raft::state::State;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::logs::{LogSource, open};
-use super::object::{find, get};
-use crate::orchestrator::task::is_live;
-use crate::registry::Peers;
+use super::Control;
+use super::logs::{OUT_OF_REACH, Question, Workers as _};
+use super::object::{Stored, find_if_named};
 use crate::view;
 
 /// Workers that are asked at the same time.
@@ -29,40 +27,26 @@ fn calls(spec: &ServiceSpec) -> bool {
     declared || policy::callers(spec).next().is_some()
 }
 
-/// A node, and the task of it by which it is asked.
-struct Asked {
-    node: NodeId,
-    name: String,
-    request: LogRequest,
-}
-
-/// Each node that carries calls.
-fn asked(state: &State) -> Vec<Asked> {
-    let carried = state.all::<Task>().filter(|task| {
-        let spec = view::spec_of(state, task).and_then(|(service, _)| newest(service));
-        is_live(task) && spec.is_some_and(calls)
+/// A question to each node that carries calls, by way of one of its tasks.
+fn questions(state: &State) -> Vec<Question> {
+    let carried = state.tasks().filter(|task| {
+        let is_known = task.is_live() && view::spec_of(state, task).is_some();
+        is_known && view::newest_of(state, task).is_some_and(calls)
     });
     let by_node: BTreeMap<_, _> = carried.map(|task| (&task.node_id, task)).collect();
-    let asked = by_node.into_values().filter_map(|task| {
-        Some(Asked {
-            node: NodeId::try_from(&task.node_id[..]).ok()?,
-            name: get::<Node>(state, &task.node_id)?.name.clone(),
-            request: LogRequest {
-                task_id: task.id.clone(),
-                calls: true,
-                ..Default::default()
-            },
-        })
-    });
-    asked.collect()
+    let request = LogRequest {
+        calls: true,
+        ..Default::default()
+    };
+    let question = |task| Question::about(state, task, request.clone());
+    by_node.into_values().filter_map(question).collect()
 }
 
 /// What a node has counted, or why that is not known.
-async fn ask(asked: Asked, here: Arc<dyn LogSource>, peers: Arc<dyn Peers>) -> Result<Vec<SeenCall>, String> {
+async fn ask(question: Question, workers: &Control) -> Result<Vec<SeenCall>, String> {
     let answer = async {
-        let parts = open(asked.node, &asked.request, &*here, &*peers).await;
-        let mut parts = parts.ok_or("no manager that can be reached has its worker's stream")?;
-        match parts.next().await {
+        let parts = workers.open(question.node, &question.request).await;
+        match parts.ok_or(OUT_OF_REACH)?.next().await {
             Some(Ok(part)) if part.error.is_empty() => Ok(part.calls),
             Some(Ok(part)) => Err(part.error),
             Some(Err(_)) | None => Err("its worker broke off".to_owned()),
@@ -70,22 +54,17 @@ async fn ask(asked: Asked, here: Arc<dyn LogSource>, peers: Arc<dyn Peers>) -> R
     };
     let answer = timeout(ANSWER, answer).await;
     let answer = answer.unwrap_or_else(|_| Err("its worker did not answer in time".into()));
-    answer.map_err(|why| format!("node {}: {why}", asked.name))
+    answer.map_err(|why| format!("node {}: {why}", question.node_name))
 }
 
 /// All that was counted, of one service if one is named.
 pub(super) async fn list(
     state: &State,
     service: &str,
-    here: &Arc<dyn LogSource>,
-    peers: &Arc<dyn Peers>,
+    workers: &Control,
 ) -> Result<ListCallsResponse, Status> {
-    let only = match service {
-        "" => None,
-        selector => newest(find::<Service>(state, selector)?).map(|spec| &*spec.name),
-    };
-    let answers = asked(state).into_iter();
-    let answers = answers.map(|it| ask(it, here.clone(), peers.clone()).boxed());
+    let only = find_if_named::<Service>(state, service)?.and_then(Stored::name);
+    let answers = questions(state).into_iter().map(|it| ask(it, workers).boxed());
     let mut answers = stream::iter(answers).buffer_unordered(AT_ONCE);
     let (mut all, mut missing) = (Counts::new(), Vec::new());
     while let Some(answer) = answers.next().await {
@@ -116,13 +95,8 @@ fn add(all: &mut Counts, call: SeenCall, only: Option<&str>) {
     if only.is_some_and(|only| only != call.caller && only != call.called) {
         return;
     }
-    let key = (
-        call.caller.clone(),
-        call.called.clone(),
-        call.port,
-        call.request.clone(),
-    );
-    match all.entry(key) {
+    let (caller, called) = (call.caller.clone(), call.called.clone());
+    match all.entry((caller, called, call.port, call.request.clone())) {
         Entry::Vacant(free) => drop(free.insert(call)),
         Entry::Occupied(mut known) => {
             let known = known.get_mut();

@@ -5,14 +5,11 @@ use bulkhead_proto::wire::{Label, ServiceSpec};
 use bulkhead_proto::{Code, limits};
 use tonic::Status;
 
-use crate::refusal::refuse;
 use crate::validate::{self, Mistake};
 
 /// A field that says what it must not.
 pub(super) fn invalid(field: &str, why: &str) -> Status {
-    refuse(
-        Code::BadField,
-        tonic::Code::InvalidArgument,
+    Code::BadField.refuse(
         format!("{field}: {why}"),
         "correct the field and send the request again",
     )
@@ -20,36 +17,16 @@ pub(super) fn invalid(field: &str, why: &str) -> Status {
 
 /// More than a limit allows.
 pub(super) fn over(field: &str, why: &str) -> Status {
-    refuse(
-        Code::OverLimit,
-        tonic::Code::InvalidArgument,
-        format!("{field}: {why}"),
-        "stay within the limit",
-    )
+    Code::OverLimit.refuse(format!("{field}: {why}"), "stay within the limit")
 }
 
 /// All mistakes of a request in one refusal.
 fn mistaken(mistakes: &[Mistake]) -> Status {
-    let each: Vec<String> = mistakes
-        .iter()
-        .map(|it| format!("{}: {}", it.field, it.what))
-        .collect();
+    let each = mistakes.iter().map(|it| format!("{}: {}", it.field, it.what));
+    let each: Vec<String> = each.collect();
     let mut hints: Vec<&str> = mistakes.iter().map(|it| it.hint).collect();
     hints.dedup();
-    refuse(
-        Code::BadField,
-        tonic::Code::InvalidArgument,
-        each.join("; "),
-        hints.join("; "),
-    )
-}
-
-fn none(mistakes: &[Mistake]) -> Result<(), Status> {
-    if mistakes.is_empty() {
-        Ok(())
-    } else {
-        Err(mistaken(mistakes))
-    }
+    Code::BadField.refuse(each.join("; "), hints.join("; "))
 }
 
 /// The name that an object is to get.
@@ -69,7 +46,10 @@ pub(super) fn bad_name(error: &NameError) -> Status {
 
 /// The labels of one object.
 pub(super) fn labels(labels: &[Label]) -> Result<(), Status> {
-    none(&validate::labels("labels", labels))
+    match &validate::labels("labels", labels)[..] {
+        [] => Ok(()),
+        mistakes => Err(mistaken(mistakes)),
+    }
 }
 
 /// A service's spec, as far as it can be judged without the state.
@@ -80,27 +60,17 @@ pub(super) fn spec(spec: &ServiceSpec) -> Result<(), Status> {
 /// An image's name as `repository:tag`; without a tag it is `latest`.
 pub(super) fn image_name(text: &str) -> Result<String, Status> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
-    let bounded = (1..=limits::IMAGE_REFERENCE_CHARS - ":latest".len()).contains(&text.len());
     let ends = |c: char| c.is_ascii_alphanumeric();
-    if !bounded
-        || !text.chars().all(plain)
-        || !text.starts_with(ends)
-        || !text.ends_with(ends)
-        || text.contains("//")
-    {
-        let why = format!(
-            "'{}' is not an image's name: write REPOSITORY:TAG, at most {} characters",
-            text.chars().take(80).collect::<String>(),
-            limits::IMAGE_REFERENCE_CHARS - ":latest".len()
-        );
+    let most = limits::IMAGE_REFERENCE_CHARS - ":latest".len();
+    let is_plain = text.chars().all(plain) && !text.contains("//");
+    if text.len() > most || !is_plain || !text.starts_with(ends) || !text.ends_with(ends) {
+        let why =
+            format!("'{text:.80}' is not an image's name: write REPOSITORY:TAG, at most {most} characters");
         return Err(invalid("name", &why));
     }
     let last = text.rsplit('/').next().unwrap_or(text);
-    Ok(if last.contains(':') {
-        text.to_owned()
-    } else {
-        format!("{text}:latest")
-    })
+    let tag = if last.contains(':') { "" } else { ":latest" };
+    Ok(format!("{text}{tag}"))
 }
 
 #[cfg(test)]

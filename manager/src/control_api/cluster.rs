@@ -1,6 +1,5 @@
 //! The cluster object: its settings, its lock, and the rotation of its root.
 
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bulkhead_proto::wire::{
@@ -11,7 +10,7 @@ use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::{Decision, cluster};
+use super::change::{Plan, cluster};
 use super::check;
 use crate::ca::CaError;
 use crate::ca::given::{self, GivenError};
@@ -19,7 +18,7 @@ use crate::ca::rotation::{self, Next, NoWayBack, Order};
 use crate::ca::{signer, signing_refused};
 use crate::key_ring::{KeyRing, KeyRingError};
 use crate::lock::{self, LockError};
-use crate::refusal::{chain, internal, refuse, unmet};
+use crate::refusal::{chain, internal, unmet};
 
 /// Whether this request changed the cluster object lately: whatever leaders and managers did to it since, it is done.
 pub(super) fn is_retry(cluster: &Cluster, request: &[u8]) -> bool {
@@ -31,11 +30,11 @@ pub(super) fn change(
     state: &State,
     request: &[u8],
     new: impl FnOnce(&Cluster) -> Result<Cluster, Status>,
-) -> Result<Decision, Status> {
+) -> Result<Plan, Status> {
     let old = cluster(state)?;
     match is_retry(old, request) {
-        true => Ok(Decision::done(old)),
-        false => Ok(Decision::change(old, new(old)?)),
+        true => Ok(Plan::done(old)),
+        false => Ok(Plan::change(old, new(old)?)),
     }
 }
 
@@ -45,29 +44,19 @@ pub(super) fn update(
     request: &UpdateClusterRequest,
     renewed: impl Fn() -> Result<Autolock, LockError>,
 ) -> Result<Cluster, Status> {
-    let within = |field, asked, bounds: &RangeInclusive<Duration>, why| match asked {
-        0 => Ok(()),
-        asked if bounds.contains(&Duration::from_millis(asked)) => Ok(()),
-        _ => Err(check::invalid(field, why)),
-    };
-    let (validity, rotation) = (request.node_certificate_validity_ms, request.key_rotation_ms);
-    within(
-        "node_certificate_validity_ms",
-        validity,
-        &limits::CERTIFICATE_VALIDITIES,
-        "a node's certificate is valid for 5 minutes to 365 days",
-    )?;
-    within(
-        "key_rotation_ms",
-        rotation,
-        &limits::KEY_ROTATIONS,
-        "an epoch of the key ring lives for 1 hour to 10 years",
-    )?;
     let mut new = cluster.clone();
-    if validity != 0 {
+    if let validity @ 1.. = request.node_certificate_validity_ms {
+        if !limits::CERTIFICATE_VALIDITIES.contains(&Duration::from_millis(validity)) {
+            let why = "a node's certificate is valid for 5 minutes to 365 days";
+            return Err(check::invalid("node_certificate_validity_ms", why));
+        }
         new.settings.get_or_insert_default().node_certificate_validity_ms = validity;
     }
-    if rotation != 0 {
+    if let rotation @ 1.. = request.key_rotation_ms {
+        if !limits::KEY_ROTATIONS.contains(&Duration::from_millis(rotation)) {
+            let why = "an epoch of the key ring lives for 1 hour to 10 years";
+            return Err(check::invalid("key_rotation_ms", why));
+        }
         new.settings.get_or_insert_default().key_rotation_ms = rotation;
     }
     match request.autolock {
@@ -134,11 +123,11 @@ pub(super) fn rotate_key_ring(
 
 /// An unlock key, for a person; the newest, in use or not, where no generation is named.
 pub(super) fn unlock_key(
-    cluster: &Cluster,
+    state: &State,
     ring: &KeyRing,
     generation: u32,
-    index: u64,
 ) -> Result<GetUnlockKeyResponse, Status> {
+    let cluster = cluster(state)?;
     let asked = match generation {
         0 => lock::generation(cluster).max(lock::pending(cluster)),
         asked => asked,
@@ -149,15 +138,13 @@ pub(super) fn unlock_key(
     let key =
         lock::key(cluster, ring, asked).map_err(|error| internal("cannot open the unlock key", &error))?;
     let key = key.ok_or_else(|| {
-        refuse(
-            Code::NotFound,
-            tonic::Code::NotFound,
+        Code::NotFound.refuse(
             format!("unlock key {asked} is not kept: no manager of the cluster needs it"),
             "a manager that is locked with it was removed: empty its data folder and join it again",
         )
     })?;
     Ok(GetUnlockKeyResponse {
-        index,
+        index: state.index(),
         generation: asked,
         unlock_key: key.to_text().to_string(),
     })
@@ -175,7 +162,7 @@ fn not_locked(error: &LockError) -> Status {
         ),
         LockError::KeyRing(error) => return internal("cannot use the key ring", error),
     };
-    refuse(code, tonic::Code::FailedPrecondition, error.to_string(), hint)
+    unmet(code, error.to_string(), hint)
 }
 
 /// Whether a rotation of the root may begin. A manager that missed the last one is in `behind`: after another one
@@ -204,8 +191,7 @@ pub(super) fn may_rotate(
         ));
     }
     if let (Some(manager), false) = (behind, request.compromised) {
-        return Err(unmet(
-            Code::Unsafe,
+        return Err(Code::Unsafe.refuse(
             format!(
                 "manager {manager} has no certificate of the present root yet, and would not find back after another"
             ),
@@ -226,9 +212,7 @@ pub(super) fn next_root(
     now_ms: i64,
 ) -> Result<Next, Status> {
     let refused = |error: GivenError| {
-        refuse(
-            Code::BadRoot,
-            tonic::Code::InvalidArgument,
+        Code::BadRoot.refuse(
             format!("the given root is refused: {}", chain(&error)),
             error.hint(),
         )
@@ -258,14 +242,7 @@ pub(super) fn next_root(
 }
 
 fn check_signer(signer: &ExternalSigner) -> Result<(), Status> {
-    signer::check(signer).map_err(|error| {
-        refuse(
-            Code::BadField,
-            tonic::Code::InvalidArgument,
-            chain(&error),
-            error.hint(),
-        )
-    })
+    signer::check(signer).map_err(|error| Code::BadField.refuse(chain(&error), error.hint()))
 }
 
 /// Why there is no root to rotate to, or no way to it from the present one.
@@ -276,9 +253,7 @@ pub(super) fn no_root(error: &CaError) -> Status {
 /// What it means that the signer of the present root does not certify the next one.
 pub(super) fn no_way(cluster: &Cluster, error: &CaError) -> Status {
     match (error, &cluster.external_signer) {
-        (CaError::Signer { source, .. }, Some(_)) => refuse(
-            Code::SignerFails,
-            tonic::Code::Unavailable,
+        (CaError::Signer { source, .. }, Some(_)) => Code::SignerFails.refuse(
             format!(
                 "the present root's signer does not certify the next root: {}",
                 chain(&**source)
@@ -340,7 +315,7 @@ mod tests {
     use bulkhead_proto::ClusterId;
     use bulkhead_proto::wire::{Rotation, RotationPhase};
 
-    use super::super::testing::{applied, refused, state};
+    use super::super::testing::{applied, plan, refused, state};
     use super::*;
 
     /// In 2026.
@@ -363,17 +338,12 @@ mod tests {
             })
         };
         for request in [1, 2] {
-            let Ok(Decision::Commit(plan)) = change(&state, &[request; 16], raise) else {
-                panic!("a change was expected");
-            };
+            let plan = plan(change(&state, &[request; 16], raise).expect("planned"));
             applied(&mut state, &[request; 16], plan);
         }
-        assert!(matches!(
-            change(&state, &[1; 16], raise),
-            Ok(Decision::Done { .. })
-        ));
+        assert!(change(&state, &[1; 16], raise).is_ok_and(|it| it.changes.is_empty()));
         let same = change(&state, &[3; 16], |old| Ok(old.clone()));
-        assert!(matches!(same, Ok(Decision::Done { .. })));
+        assert!(same.is_ok_and(|it| it.changes.is_empty()));
     }
 
     #[test]

@@ -6,11 +6,11 @@ use bulkhead_proto::wire::{Config, CreateConfigRequest};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::Decision;
+use super::change::Plan;
 use super::{check, values};
 
 /// A new config, or a new value of one that is there.
-pub(super) fn create(state: &State, request: &CreateConfigRequest) -> Result<Decision, Status> {
+pub(super) fn create(state: &State, request: &CreateConfigRequest) -> Result<Plan, Status> {
     check::file_name(&request.name)?;
     check::labels(&request.labels)?;
     values::check_size("config", request.value.len(), limits::CONFIG_BYTES)?;
@@ -31,23 +31,19 @@ pub(super) fn create(state: &State, request: &CreateConfigRequest) -> Result<Dec
         size: u32::try_from(request.value.len()).unwrap_or(u32::MAX),
         ..Default::default()
     };
-    let old = values::named::<Config>(state, &request.name).filter(|_| request.replace);
+    let old = state.named::<Config>(&request.name).filter(|_| request.replace);
     if let Some(old) = old.filter(|old| (&old.value, old.template) == (&new.value, new.template)) {
-        let labelled = Config {
-            labels: new.labels,
-            ..old.clone()
-        };
-        return Ok(Decision::change(old, labelled));
+        return Ok(Plan::edit(old, |it| it.labels = new.labels));
     }
     values::check_both(old.map_or(0, |it| it.value.len()), new.value.len())?;
-    Ok(values::store(state, old, new)?.into())
+    values::store(state, old, new, |it| &mut it.successor)
 }
 
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::Code;
 
-    use super::super::object::{Stored as _, find, get};
+    use super::super::object::{Stored as _, find};
     use super::super::testing::{applied, plan, refused, state};
     use super::*;
 
@@ -73,7 +69,9 @@ mod tests {
             replace: true,
             ..request(2, "a")
         };
-        assert!(matches!(create(&state, &again), Ok(Decision::Done { id, .. }) if id == [1; 16]));
+        assert!(
+            matches!(create(&state, &again), Ok(Plan { id, changes, .. }) if id == [1; 16] && changes.is_empty())
+        );
 
         let second = CreateConfigRequest {
             replace: true,
@@ -83,7 +81,7 @@ mod tests {
         applied(&mut state, &second.request_id, made);
         let found = find::<Config>(&state, "site.conf").expect("the new one");
         assert_eq!((&found.id[..], &found.value[..]), (&[2; 16][..], &b"b"[..]));
-        let old = get::<Config>(&state, &[1; 16]).expect("still there");
+        let old = state.by_id::<Config>(&[1; 16]).expect("still there");
         assert_eq!((&old.successor[..], old.name()), (&[2; 16][..], None));
     }
 

@@ -1,34 +1,31 @@
 //! What is kept as it is asked for, once it was judged. Where there is more to do, as with a secret that is sealed, a kind has a
 //! method of its own.
 
-use bulkhead_proto::Code;
 use bulkhead_proto::object::noun;
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_raft::state::create as creation;
 use tonic::Status;
 
-use super::change::{Decision, Plan};
+use super::change::{Plan, malformed};
 use super::networks;
-use crate::refusal::refuse;
 
 /// A new object, of which `apply` sees to it that its name is free and that what it refers to is there.
-pub(super) fn create(object: &Any) -> Result<Decision, Status> {
+pub(super) fn create(object: &Any) -> Result<Plan, Status> {
     match object {
         Any::Network(it) => networks::check(it)?,
-        _ => {
-            return Err(refuse(
-                Code::Invalid,
-                tonic::Code::InvalidArgument,
-                format!("a {} is made in another way", noun(object.kind())),
-                "use a client of this cluster's version",
-            ));
+        other => {
+            return Err(malformed(&format!(
+                "a {} is made in another way",
+                noun(other.kind())
+            )));
         }
     }
-    Ok(Plan::about(object.id()).with(creation(object.clone())).into())
+    Ok(Plan::about(object.id()).with(creation(object.clone())))
 }
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_proto::Code;
     use bulkhead_proto::object::Stored as _;
     use bulkhead_proto::wire::{Cluster, Network, Node, Secret};
 

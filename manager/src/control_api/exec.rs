@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use bulkhead_proto::wire::change::Change;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message;
+use bulkhead_proto::wire::peer_client::PeerClient;
 use bulkhead_proto::wire::{
-    AuditAction, AuditNote, DesiredState, ExecCommand, ExecInput, ExecStart, Node, Service, Task, TaskState,
-    TaskStatus, Volume,
+    AuditAction, DesiredState, ExecCommand, ExecInput, ExecStart, Node, Service, Task, TaskState, Volume,
 };
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
@@ -15,15 +14,15 @@ use futures::stream::iter;
 use futures::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
 use tokio::time::timeout;
+use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::Parts;
+use super::Control;
 use super::check;
-use super::object::{Stored as _, find, get, id_text};
+use super::object::{Stored as _, find, id_text, node_name};
 use super::volumes;
-use crate::dispatcher::execs::{Outputs, Target, out_of_reach, until_left};
-use crate::peers;
-use crate::refusal::refuse;
+use crate::dispatcher::execs::{Outputs, Target, holding, out_of_reach, until_left};
+use crate::view;
 
 /// Whoever calls says at once what to run.
 const FIRST: Duration = Duration::from_secs(5);
@@ -31,19 +30,15 @@ const FIRST: Duration = Duration::from_secs(5);
 const NAME_CHARS: usize = 120;
 
 /// The first message of such a call: what to run, and where.
-pub(crate) async fn start(input: &mut Streaming<ExecInput>) -> Result<(Meant, ExecCommand), Status> {
-    let first = timeout(FIRST, input.message()).await;
-    let Ok(Ok(Some(ExecInput {
-        message:
-            Some(Message::Start(ExecStart {
-                task,
-                command: Some(command),
-                volume,
-            })),
-    }))) = first
-    else {
-        return Err(check::invalid("start", "the first message says what to run"));
+pub(crate) async fn start(input: &mut Streaming<ExecInput>) -> Result<(ExecStart, ExecCommand), Status> {
+    let unsaid = || check::invalid("start", "the first message says what to run");
+    let Ok(Ok(Some(first))) = timeout(FIRST, input.message()).await else {
+        return Err(unsaid());
     };
+    let Some(Message::Start(mut start)) = first.message else {
+        return Err(unsaid());
+    };
+    let command = start.command.take().ok_or_else(unsaid)?;
     if command.copy.is_none() && command.command.first().is_none_or(String::is_empty) {
         return Err(check::invalid("command", "name the program to run"));
     }
@@ -55,59 +50,39 @@ pub(crate) async fn start(input: &mut Streaming<ExecInput>) -> Result<(Meant, Ex
     if !command.environment.iter().all(named) {
         return Err(check::invalid("environment", "write NAME=value"));
     }
-    let meant = match volume.is_empty() {
-        true => Meant::Task(task),
-        false => Meant::Volume(volume),
-    };
-    Ok((meant, command))
-}
-
-/// What an operator names.
-#[derive(Debug)]
-pub(crate) enum Meant {
-    Task(String),
-    Volume(String),
+    Ok((start, command))
 }
 
 /// What is meant, as it is now.
 pub(crate) fn target<'a>(
     state: &'a State,
-    meant: &Meant,
+    meant: &ExecStart,
     command: &ExecCommand,
 ) -> Result<Target<'a>, Status> {
-    let name = match meant {
-        Meant::Task(name) => return task(state, name).map(Target::Task),
-        Meant::Volume(name) => name,
-    };
+    let name = &meant.volume;
+    if name.is_empty() {
+        return task(state, &meant.task).map(Target::Task);
+    }
     let volume = find::<Volume>(state, name)?;
-    let refuse = |code, why: String, help: &str| refuse(code, tonic::Code::FailedPrecondition, why, help);
     if volume.node_id.is_empty() {
         let why = format!("volume {name} is on no node yet, and has no content");
-        return Err(refuse(
-            Code::NotRunning,
+        return Err(Code::NotRunning.refuse(
             why,
             "remove it, and make it again with --node; or start a service that names it",
         ));
     }
     if volume.removing {
-        return Err(refuse(
-            Code::NotRunning,
+        return Err(Code::NotRunning.refuse(
             format!("volume {name} is being removed"),
             "a new one can have its name once it is gone",
         ));
     }
-    let fills = command
-        .copy
-        .as_ref()
-        .is_some_and(|it| !matches!(it.way, Some(Way::Out(_))));
+    let copy = command.copy.as_ref();
+    let fills = copy.is_some_and(|it| !matches!(it.way, Some(Way::Out(_))));
     if let (Some(task), true) = (volumes::live(state, volume).next(), fills) {
-        let service = get::<Service>(state, &task.service_id).and_then(|it| it.name());
+        let service = view::newest_of(state, task).map(|spec| &*spec.name);
         let why = format!("a task of {} uses volume {name}", service.unwrap_or_default());
-        return Err(refuse(
-            Code::InUse,
-            why,
-            "stop it first: `bulkhead service scale NAME=0`",
-        ));
+        return Err(Code::InUse.refuse(why, "stop it first: `bulkhead service scale NAME=0`"));
     }
     Ok(Target::Volume(volume))
 }
@@ -126,35 +101,28 @@ fn task<'a>(state: &'a State, meant: &str) -> Result<&'a Task, Status> {
             return if runs(task) { Ok(task) } else { Err(stands(meant)) };
         }
     };
-    let tasks = state.tasks().filter(|it| it.service_id == service.id);
-    tasks
-        .filter(|it| runs(it) && slot.is_none_or(|slot| it.slot == slot))
-        .min_by_key(|it| it.slot)
-        .ok_or_else(|| stands(meant))
+    let tasks = state.users_of::<Task>(service);
+    let running = tasks.filter(|it| runs(it) && slot.is_none_or(|slot| it.slot == slot));
+    running.min_by_key(|it| it.slot).ok_or_else(|| stands(meant))
 }
 
 /// Also one whose health check has not passed: that is what people look into. One that has no process yet is not there to be asked.
 fn runs(task: &Task) -> bool {
-    let state = task
-        .status
-        .as_ref()
-        .map_or(TaskState::Unspecified, TaskStatus::state);
+    let state = task.state();
     let begun = task.status.as_ref().is_some_and(|status| status.pid != 0);
     task.desired() <= DesiredState::Running
         && (state == TaskState::Running || state == TaskState::Starting && begun)
 }
 
 fn stands(meant: &str) -> Status {
-    refuse(
-        Code::NotRunning,
-        tonic::Code::FailedPrecondition,
+    Code::NotRunning.refuse(
         format!("no task of '{meant}' runs now"),
         "`bulkhead task ls --all` shows each task's state, and why one waits",
     )
 }
 
 /// The record of it: the program, not its arguments, where people put passwords.
-pub(super) fn note(state: &State, actor: &str, target: Target<'_>, command: &ExecCommand) -> Change {
+fn note(state: &State, target: Target<'_>, command: &ExecCommand) -> String {
     let way = command.copy.as_ref().and_then(|it| it.way.as_ref());
     let what = match way {
         None => command.command.first().cloned().unwrap_or_default(),
@@ -162,85 +130,70 @@ pub(super) fn note(state: &State, actor: &str, target: Target<'_>, command: &Exe
         Some(Way::In(path)) => format!("writing {path}"),
         Some(Way::All(_)) => "writing everything".to_owned(),
     };
-    let what: String = what.chars().take(NAME_CHARS).collect();
     let place = match target {
         Target::Task(task) => {
-            let service = get::<Service>(state, &task.service_id).and_then(|it| it.name());
+            let service = view::newest_of(state, task).map(|spec| &*spec.name);
             format!("task {}.{}", service.unwrap_or_default(), task.slot)
         }
         Target::Volume(volume) => format!("volume {}", volume.name),
     };
-    let node = get::<Node>(state, target.node_id()).map_or("", |it| &it.name);
-    Change::Note(AuditNote {
-        action: AuditAction::Exec.into(),
-        actor: actor.to_owned(),
-        detail: format!("{what} in {place} on node {node}"),
-        count: 1,
-        ..Default::default()
-    })
+    let node = node_name(state, target.node_id());
+    format!("{what:.NAME_CHARS$} in {place} on node {node}")
 }
 
-/// Whether some manager has the session of the task's worker.
-pub(super) fn in_reach(parts: &Parts, state: &State, target: Target<'_>) -> bool {
-    serving(parts, state, target).is_some()
-}
-
-/// Who has that session.
+/// Who has the session of a worker.
 enum Serving {
     Here,
-    There(tonic::transport::Channel),
+    There(PeerClient<Channel>),
 }
 
-fn serving(parts: &Parts, state: &State, target: Target<'_>) -> Option<Serving> {
-    let node = get::<Node>(state, target.node_id())?;
-    if parts.sessions.has(node.id().try_into().ok()?) {
-        return Some(Serving::Here);
+impl Control {
+    /// Has a worker run what an operator asks for, through whichever manager has that worker's session.
+    pub(super) async fn run_beside(
+        &self,
+        actor: &str,
+        mut input: Streaming<ExecInput>,
+    ) -> Result<Outputs, Status> {
+        let (meant, command) = start(&mut input).await?;
+        let state = self.state();
+        let target = target(&state, &meant, &command)?;
+        let serving = || self.serving(&state, target).ok_or_else(out_of_reach);
+        serving()?; // what cannot run is not put on record
+        self.record(actor, AuditAction::Exec, note(&state, target, &command))
+            .await?;
+        let Serving::There(mut manager) = serving()? else {
+            let opener = (&state, &self.context.key_ring);
+            return self.context.sessions.exec(opener, target, command, input).await;
+        };
+        let mut start = ExecStart {
+            command: Some(command),
+            ..Default::default()
+        };
+        match target {
+            Target::Task(task) => start.task = id_text(&task.id),
+            Target::Volume(volume) => start.volume = id_text(&volume.id),
+        }
+        let message = Some(Message::Start(start));
+        let (input, heard) = until_left(input);
+        let all = iter([ExecInput { message }]).chain(input).boxed();
+        let answer = manager.relay_exec(all).boxed().await?;
+        Ok(holding(answer.into_inner(), heard))
     }
-    let member = node.session.as_ref()?.member_id;
-    let others = parts.peers.others().into_iter();
-    others
-        .filter(|(id, _)| id.0 == member)
-        .map(|(_, channel)| Serving::There(channel))
-        .next()
-}
 
-/// Has the task's worker run it, through whichever manager has that worker's session.
-pub(super) async fn run(
-    parts: &Parts,
-    state: &State,
-    target: Target<'_>,
-    command: ExecCommand,
-    input: Streaming<ExecInput>,
-) -> Result<Outputs, Status> {
-    match serving(parts, state, target).ok_or_else(out_of_reach)? {
-        Serving::Here => {
-            let state = (state, &parts.key_ring);
-            parts.sessions.exec(state, target, command, input).await
+    fn serving(&self, state: &State, target: Target<'_>) -> Option<Serving> {
+        let node = state.by_id::<Node>(target.node_id())?;
+        if self.context.sessions.has(node.id().try_into().ok()?) {
+            return Some(Serving::Here);
         }
-        Serving::There(channel) => {
-            let mut start = ExecStart {
-                command: Some(command),
-                ..Default::default()
-            };
-            match target {
-                Target::Task(task) => start.task = id_text(&task.id),
-                Target::Volume(volume) => start.volume = id_text(&volume.id),
-            }
-            let first = ExecInput {
-                message: Some(Message::Start(start)),
-            };
-            let (input, heard) = until_left(input);
-            let all = iter([first]).chain(input).boxed();
-            let mut client = peers::client(channel);
-            let answer = client.relay_exec(all).boxed().await?;
-            Ok(heard.by(answer.into_inner()))
-        }
+        let member = node.session.as_ref()?.member_id;
+        let other = Some(member).filter(|it| *it != self.context.replica.member())?;
+        self.peers.client(other).map(Serving::There)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{CopyFiles, Role};
+    use bulkhead_proto::wire::{CopyFiles, Role, TaskStatus};
 
     use super::super::testing::{image, node, refused, service, state, task, volume};
     use super::*;
@@ -312,7 +265,11 @@ mod tests {
                 copy: Some(CopyFiles { way: Some(way) }),
                 ..Default::default()
             };
-            target(&state, &Meant::Volume(name.into()), &command).map(|it| it.node_id().to_vec())
+            let meant = ExecStart {
+                volume: name.into(),
+                ..Default::default()
+            };
+            target(&state, &meant, &command).map(|it| it.node_id().to_vec())
         };
         assert_eq!(ask("free", Way::All(true)).expect("free"), [4; 16]);
         assert_eq!(ask("soon", Way::Out("/".into())).expect("only read"), [4; 16]);
@@ -332,10 +289,9 @@ mod tests {
         };
         let state = world();
         let task = super::task(&state, "shop").expect("it runs");
-        let Change::Note(note) = note(&state, "operator/x", Target::Task(task), &command) else {
-            panic!("a note");
-        };
-        assert_eq!(note.detail, "mysql in task shop.2 on node ");
-        assert_eq!(note.actor, "operator/x");
+        assert_eq!(
+            note(&state, Target::Task(task), &command),
+            "mysql in task shop.2 on node "
+        );
     }
 }

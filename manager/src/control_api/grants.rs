@@ -7,10 +7,9 @@ use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::{Decision, Plan};
+use super::change::Plan;
 use super::check;
-use super::object::{find, newest};
-use crate::refusal::refuse;
+use super::object::{find_if_named, newest};
 use crate::validate::is_host_path;
 
 /// The id that the client chose.
@@ -19,7 +18,7 @@ pub(super) fn id(request: &CreateGrantRequest) -> &[u8] {
 }
 
 /// A new grant. Who asks for it is its owner, as of every object.
-pub(super) fn create(state: &State, request: &CreateGrantRequest, now_ms: i64) -> Result<Decision, Status> {
+pub(super) fn create(state: &State, request: &CreateGrantRequest, now_ms: i64) -> Result<Plan, Status> {
     let asked = request.grant.clone().unwrap_or_default();
     let is_network = asked.host_network && asked.host_folder.is_empty() && !asked.read_only;
     if !is_network && (asked.host_network || !is_host_path(&asked.host_folder)) {
@@ -41,21 +40,17 @@ pub(super) fn create(state: &State, request: &CreateGrantRequest, now_ms: i64) -
         let why = format!("it is one line of at most {} characters", limits::REASON_CHARS);
         return Err(check::invalid("reason", &why));
     }
-    let node_id = match &*request.node {
-        "" => Vec::new(),
-        name => match find::<Node>(state, name)? {
-            node if node.role() == Role::Worker => node.id.clone(),
-            _ => return Err(check::invalid("node", "tasks run on workers only")),
-        },
-    };
+    let node = find_if_named::<Node>(state, &request.node)?;
+    if node.is_some_and(|it| it.role() != Role::Worker) {
+        return Err(check::invalid("node", "tasks run on workers only"));
+    }
     let ttl = i64::try_from(request.ttl_ms).unwrap_or(i64::MAX);
     let grant = Grant {
-        node_id,
+        node_id: node.map_or_else(Vec::new, |it| it.id.clone()),
         ends_at: if ttl == 0 { 0 } else { now_ms.saturating_add(ttl) },
-        meta: None,
         ..asked
     };
-    Ok(Plan::about(&grant.id).create(grant.clone()).into())
+    Ok(Plan::about(&grant.id).create(grant.clone()))
 }
 
 /// The services that make use of a grant.
@@ -73,9 +68,7 @@ pub(super) fn check(state: &State, spec: &ServiceSpec) -> Result<(), Status> {
     let Some(missing) = missing(&grants, spec) else {
         return Ok(());
     };
-    Err(refuse(
-        Code::Denied,
-        tonic::Code::PermissionDenied,
+    Err(Code::Denied.refuse(
         format!("{} is not granted {missing}", spec.name),
         format!("leave it out, or grant it: `{}`", command(spec, missing)),
     ))

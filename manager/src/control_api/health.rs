@@ -4,8 +4,10 @@ use bulkhead_proto::limits;
 use tokio_util::sync::CancellationToken;
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
+use tonic_health::server::{HealthReporter, health_reporter};
 
 use crate::freshness::Fresh;
+use crate::looks::Looks;
 
 /// The services of a manager, and the program as a whole under the empty name.
 const SERVICES: [&str; 6] = [
@@ -18,39 +20,29 @@ const SERVICES: [&str; 6] = [
 ];
 
 /// The health service, and what keeps it true until it is stopped.
-pub fn health(
+pub(crate) fn health(
     fresh: Fresh,
     stop: CancellationToken,
-) -> (
-    HealthServer<impl Health>,
-    impl Future<Output = ()> + Send + 'static,
-) {
-    let (reporter, service) = tonic_health::server::health_reporter();
+) -> (HealthServer<impl Health>, impl Future<Output = ()>) {
+    let (reporter, service) = health_reporter();
     let follow = async move {
-        let mut period = tokio::time::interval(limits::FRESHNESS_PERIOD);
-        let mut said = None;
-        loop {
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => break,
-                _ = period.tick() => {}
-            }
-            let status = if fresh.is_fresh() {
-                ServingStatus::Serving
-            } else {
-                ServingStatus::NotServing
+        let (mut looks, mut said) = (Looks::each(limits::FRESHNESS_PERIOD, &stop), None);
+        while looks.next().await {
+            let status = match fresh.is_fresh() {
+                true => ServingStatus::Serving,
+                false => ServingStatus::NotServing,
             };
             if said.replace(status) != Some(status) {
-                for service in SERVICES {
-                    reporter.set_service_status(service, status).await;
-                }
+                say(&reporter, status).await;
             }
         }
-        for service in SERVICES {
-            reporter
-                .set_service_status(service, ServingStatus::NotServing)
-                .await;
-        }
+        say(&reporter, ServingStatus::NotServing).await;
     };
     (service, follow)
+}
+
+async fn say(reporter: &HealthReporter, status: ServingStatus) {
+    for service in SERVICES {
+        reporter.set_service_status(service, status).await;
+    }
 }

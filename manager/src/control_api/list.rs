@@ -19,10 +19,15 @@ pub(super) fn list(state: &State, request: &ListRequest, now_ms: i64) -> Result<
     let (objects, next) = match (what.kind, &*request.selector) {
         (Kind::Task, "") => page(tasks::wanted(state, request)?, &request.after, show),
         (_, "") => page(all_from(state, what, &request.after), &request.after, show),
-        (_, selector) => (
-            vec![whole(state, find_any(state, what, selector)?, now_ms)],
-            Vec::new(),
-        ),
+        (_, selector) => {
+            let object = find_any(state, what, selector)?;
+            let mut one = show(object);
+            // A config that is asked for by itself comes with its value, which is too long for lists.
+            if let Any::Config(_) = object {
+                one.object = Some(object.clone().into_object());
+            }
+            (vec![one], Vec::new())
+        }
     };
     Ok(ListResponse {
         index: state.index(),
@@ -73,15 +78,6 @@ pub(super) fn listed(state: &State, object: &Any, now_ms: i64) -> Listed {
         services,
         ..more
     }
-}
-
-/// The same of one that is asked for by itself: a config comes with its value, which is too long for lists.
-fn whole(state: &State, object: &Any, now_ms: i64) -> Listed {
-    let mut whole = listed(state, object, now_ms);
-    if let Any::Config(_) = object {
-        whole.object = Some(object.clone().into_object());
-    }
-    whole
 }
 
 fn names<'a>(services: impl Iterator<Item = &'a Service>) -> Vec<String> {

@@ -8,7 +8,7 @@ use bulkhead_proto::wire::{
     ClusterStatus, Kind, ListRequest, ListResponse, Listed, LookRequest, MemberStatus, Node, Service,
     ServiceSpec, Task, object::Object as Any,
 };
-use bulkhead_proto::{Code, NodeId, TaskId, limits};
+use bulkhead_proto::{Code, NodeId, limits};
 use bulkhead_raft::state::State;
 use tonic::{Request, Response, Status};
 
@@ -16,7 +16,6 @@ use super::list::list;
 use super::{Answer, Control, check, status};
 use crate::authz::Principal;
 use crate::dispatcher::assignments::may_still_run;
-use crate::refusal::refuse;
 use crate::view;
 
 /// What others go by.
@@ -83,15 +82,15 @@ fn shown(listed: &mut Listed) {
 
 /// Whether a task may look: it runs on the node that asks for it, and its service says so.
 fn may_look(state: &State, node: NodeId, task: &[u8]) -> bool {
-    let task = TaskId::try_from(task).ok().and_then(|id| state.task(id));
+    let task = state.by_id::<Task>(task);
     let own = task.filter(|task| task.node_id == node.as_bytes() && may_still_run(task));
     let spec = own.and_then(|task| view::spec_of(state, task));
-    spec.is_some_and(|(_, spec)| spec.sees_cluster)
+    spec.is_some_and(|spec| spec.sees_cluster)
 }
 
 impl Control {
     /// The gRPC service for workers.
-    pub fn for_tasks(self) -> LookServer<Self> {
+    pub(crate) fn for_tasks(self) -> LookServer<Self> {
         LookServer::new(self).max_encoding_message_size(limits::MESSAGE_BYTES)
     }
 
@@ -101,9 +100,7 @@ impl Control {
         let state = self.state();
         match may_look(&state, subject.node, &request.get_ref().task_id) {
             true => Ok(state),
-            false => Err(refuse(
-                Code::Denied,
-                tonic::Code::PermissionDenied,
+            false => Err(Code::Denied.refuse(
                 "no such task of this node may look at the cluster",
                 "`service update --cluster-api` lets a service's programs",
             )),
@@ -115,9 +112,7 @@ impl Control {
 impl Look for Control {
     async fn status(&self, request: Request<LookRequest>) -> Answer<ClusterStatus> {
         let state = self.look(&request)?;
-        let replica = &self.0.replica;
-        let fresh = self.0.fresh.is_fresh();
-        let whole = status::status(&state, &replica.members(), replica.member(), fresh, None);
+        let whole = status::status(&self.context, &state, None);
         let member = |it: MemberStatus| MemberStatus {
             node_id: it.node_id,
             name: it.name,
@@ -137,9 +132,8 @@ impl Look for Control {
         let state = self.look(&request)?;
         let LookRequest { kind, after, .. } = request.into_inner();
         // Of others not even how many there are.
-        if ![Kind::Service, Kind::Task, Kind::Node, Kind::Network]
-            .contains(&Kind::try_from(kind).unwrap_or_default())
-        {
+        let seen = [Kind::Service, Kind::Task, Kind::Node, Kind::Network];
+        if !seen.map(i32::from).contains(&kind) {
             return Err(check::invalid(
                 "kind",
                 "tasks see services, tasks, nodes and networks",

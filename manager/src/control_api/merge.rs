@@ -59,13 +59,8 @@ impl Log {
             true => parts.next().now_or_never(),
             false => timeout(PATIENCE, next_said(parts)).await.ok(),
         };
-        match part {
-            Some(part) => self.hear(part),
-            None => {
-                self.is_late = true;
-                Vec::new()
-            }
-        }
+        self.is_late = part.is_none();
+        part.map_or_else(Vec::new, |part| self.hear(part))
     }
 }
 
@@ -93,38 +88,34 @@ pub(super) fn merged(
         heard: Instant::now(),
     };
     let logs: Vec<Log> = logs.into_iter().map(log).collect();
-    let answers = stream::unfold(
-        (logs, Instant::now()),
-        move |(mut logs, answered): (Vec<Log>, Instant)| async move {
-            // While nobody reads, nobody waits.
-            logs.iter_mut().for_each(|log| log.heard += answered.elapsed());
-            let mut missing = Vec::new();
-            loop {
-                missing.extend(
-                    join_all(logs.iter_mut().map(Log::fill))
-                        .await
-                        .into_iter()
-                        .flatten(),
-                );
-                let lines = oldest(&mut logs, held);
-                if !lines.is_empty() || !missing.is_empty() {
-                    return Some((LogsResponse { lines, missing }, (logs, Instant::now())));
-                }
-                logs.retain(|log| log.parts.is_some());
-                if logs.iter().any(Log::is_awaited) {
-                    continue;
-                }
-                let parts = logs.iter_mut().filter_map(|log| log.parts.as_mut());
-                let next: Vec<_> = parts.map(|parts| parts.next()).collect();
-                if next.is_empty() {
-                    return None;
-                }
-                let (part, number, _) = select_all(next).await;
-                missing.extend(logs[number].hear(part));
-            }
-        },
-    );
-    answers.boxed()
+    let next = move |(mut logs, answered): (Vec<Log>, Instant)| async move {
+        // While nobody reads, nobody waits.
+        logs.iter_mut().for_each(|log| log.heard += answered.elapsed());
+        Some((answer(&mut logs, held).await?, (logs, Instant::now())))
+    };
+    stream::unfold((logs, Instant::now()), next).boxed()
+}
+
+/// The next lines, and what could not be reached; nothing once all logs are at their end.
+async fn answer(logs: &mut Vec<Log>, held: Duration) -> Option<LogsResponse> {
+    let mut missing = Vec::new();
+    loop {
+        missing.extend(join_all(logs.iter_mut().map(Log::fill)).await.concat());
+        let lines = oldest(logs, held);
+        if !lines.is_empty() || !missing.is_empty() {
+            return Some(LogsResponse { lines, missing });
+        }
+        logs.retain(|log| log.parts.is_some());
+        if logs.is_empty() {
+            return None;
+        }
+        if !logs.iter().any(Log::is_awaited) {
+            let parts = logs.iter_mut().filter_map(|log| log.parts.as_mut());
+            let next: Vec<_> = parts.map(|parts| parts.next()).collect();
+            let (part, number, _) = select_all(next).await;
+            missing.extend(logs[number].hear(part));
+        }
+    }
 }
 
 /// The oldest lines, for as long as it is known that no log has older ones.

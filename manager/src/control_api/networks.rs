@@ -4,11 +4,9 @@ use std::collections::BTreeMap;
 
 use bulkhead_proto::wire::{Network, ServiceSpec};
 use bulkhead_proto::{limits, selector};
-use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::check;
-use super::object::find;
 
 /// Whether a network can be as somebody wants it.
 pub(super) fn check(network: &Network) -> Result<(), Status> {
@@ -28,14 +26,6 @@ pub(super) fn check(network: &Network) -> Result<(), Status> {
 /// Whether a network can have this name with an application.
 pub(super) fn check_name(name: &str) -> Result<(), Status> {
     selector::member_name(name).map_err(|error| check::bad_name(&error))
-}
-
-/// The network that a service names.
-pub(super) fn named<'a>(state: &'a State, name: &str, made: &'a [Network]) -> Result<&'a Network, Status> {
-    match made.iter().find(|it| it.name == name) {
-        Some(network) => Ok(network),
-        None => find::<Network>(state, name),
-    }
 }
 
 /// Whether each network has room for those that are to be in it.

@@ -12,8 +12,9 @@ use futures::stream::{BoxStream, StreamExt as _, try_unfold};
 use tokio::time::{Interval, interval};
 use tonic::Status;
 
+use super::change::request_id;
 use super::object::find;
-use super::{Control, check, cluster, images, registries, request_id};
+use super::{Control, check, cluster, images, registries};
 use crate::registry;
 use crate::registry::remote::{ImportError, Reference, Seen};
 
@@ -44,11 +45,16 @@ pub(super) fn pull(
     };
     let name = check::image_name(&name)?;
     let state = control.state();
-    let remote = registries::remote(&state, &reference.registry, cluster(&state)?, &control.0.key_ring)?;
+    let remote = registries::remote(
+        &state,
+        &reference.registry,
+        cluster(&state)?,
+        &control.context.key_ring,
+    )?;
     let seen = Seen::default();
     let told = seen.clone();
     let job = async move {
-        let taken = control.0.registry.import(&remote, &reference, &told).await;
+        let taken = control.registry.import(&remote, &reference, &told).await;
         let (manifest, size) = taken.map_err(|error| refused(&reference, &name, &error))?;
         let made = CreateImageRequest {
             request_id: request.request_id,
@@ -77,13 +83,17 @@ pub(super) fn push(
         .parse()
         .map_err(|error| check::invalid("image", &format!("{error}")))?;
     let manifest = registry::digest(&image.manifest_digest)?;
-    let remote = registries::remote(&state, &reference.registry, cluster(&state)?, &control.0.key_ring)?;
+    let remote = registries::remote(
+        &state,
+        &reference.registry,
+        cluster(&state)?,
+        &control.context.key_ring,
+    )?;
     let seen = Seen::default();
     let told = seen.clone();
     let job = async move {
         let manifest = (manifest, image.manifest_size);
         let given = control
-            .0
             .registry
             .export(&remote, &reference, manifest, &told)
             .await;

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::limits;
 use bulkhead_proto::wire::{self, RebalanceServicesRequest, Service, Task};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::change::Plan;
-use super::object::{Stored, find, get, newest, node_name};
+use super::object::{Stored, find, newest, node_name};
+use crate::orchestrator::update::parallelism;
 use crate::scheduler::{Board, rebalance};
 
 /// Tasks that one request moves: their records together fit a transaction.
@@ -26,19 +26,14 @@ pub(super) fn plan(
     };
     let board = Board::of(state.clone());
     let moves = rebalance::plan(&board, services.into_iter(), now_ms);
-    let mut left: BTreeMap<&[u8], u32> = BTreeMap::new();
+    let mut left: BTreeMap<&[u8], usize> = BTreeMap::new();
     let (mut plan, mut shown) = (Plan::default(), Vec::new());
     for it in &moves {
-        let Some(service) = get::<Service>(state, &it.task.service_id) else {
+        let Some(service) = state.by_id::<Service>(&it.task.service_id) else {
             continue;
         };
-        let at_once = newest(service)
-            .and_then(|spec| spec.update)
-            .map_or(0, |it| it.parallelism);
-        let left = left.entry(&it.task.service_id).or_insert(match at_once {
-            0 => limits::UPDATE_PARALLELISM,
-            said => said,
-        });
+        let policy = newest(service).and_then(|spec| spec.update).unwrap_or_default();
+        let left = left.entry(&service.id).or_insert(parallelism(&policy));
         if !request.dry_run {
             if *left == 0 || plan.changes.len() >= AT_ONCE {
                 continue;

@@ -7,8 +7,8 @@ use bulkhead_raft::state::{Key, State};
 use tonic::Status;
 use zeroize::Zeroizing;
 
-use super::change::{Decision, Plan, new_id};
-use super::object::{Stored, get};
+use super::change::{Plan, new_id};
+use super::object::Stored;
 use super::{check, secrets};
 use crate::key_ring::KeyRing;
 use crate::refusal::{internal, refuse};
@@ -48,12 +48,10 @@ pub(super) fn set(
     password: &[u8],
     cluster: &Cluster,
     ring: &KeyRing,
-) -> Result<Decision, Status> {
-    let old = state
-        .by_name(Registry::KIND, &request.name)
-        .and_then(|it| Registry::of(it));
+) -> Result<Plan, Status> {
+    let old = state.named::<Registry>(&request.name);
     if let Some(made) = old.filter(|it| it.was_made_by(&request.request_id)) {
-        return Ok(Decision::done(made));
+        return Ok(Plan::done(made));
     }
     let id = match old {
         Some(old) => new_id(&old.id)?,
@@ -79,16 +77,15 @@ pub(super) fn set(
     Ok(match old {
         None => plan.create(new),
         Some(old) => secrets::without(plan.unless_changed(old).replace(new), state, &old.secret_id),
-    }
-    .into())
+    })
 }
 
 /// Forgets a registry, and its password with it.
-pub(super) fn remove(state: &State, registry: &Registry) -> Decision {
+pub(super) fn remove(state: &State, registry: &Registry) -> Plan {
     let plan = Plan::about(&registry.id)
         .unless_changed(registry)
         .delete(registry);
-    secrets::without(plan, state, &registry.secret_id).into()
+    secrets::without(plan, state, &registry.secret_id)
 }
 
 /// The registry of an image, as the cluster knows it; one that it does not know is reached as everybody reaches it.
@@ -98,11 +95,9 @@ pub(super) fn remote(
     cluster: &Cluster,
     ring: &KeyRing,
 ) -> Result<Remote, Status> {
-    let known = state
-        .by_name(Registry::KIND, registry)
-        .and_then(|it| Registry::of(it));
+    let known = state.named::<Registry>(registry);
     let known = known.cloned().unwrap_or_default();
-    let login = match get::<Secret>(state, &known.secret_id) {
+    let login = match state.by_id::<Secret>(&known.secret_id) {
         None => None,
         Some(secret) => {
             let place = Key::parse(Secret::KIND, &secret.id);

@@ -7,10 +7,9 @@ use bulkhead_raft::Members;
 use bulkhead_raft::state::{Key, State};
 use tonic::Status;
 
-use super::change::{Decision, Plan, overtaken};
+use super::change::{Plan, overtaken};
 use super::object::{asked, find_any, labelled};
 use super::{nodes, registries, services, volumes};
-use crate::refusal::{refuse, unmet};
 
 /// What a removal comes to. A kind without rules of its own goes once nothing refers to it.
 pub(super) fn remove(
@@ -18,17 +17,15 @@ pub(super) fn remove(
     request: &RemoveRequest,
     raft: &Members,
     now_ms: i64,
-) -> Result<Decision, Status> {
+) -> Result<Plan, Status> {
     let what = asked(request.kind(), request.operators)?;
     match find_any(state, what, &request.selector)? {
         Any::Service(it) => Ok(services::remove(it)),
         Any::Volume(it) => volumes::remove(state, it, request.force),
         Any::Registry(it) => Ok(registries::remove(state, it)),
-        Any::Node(it) if what == OPERATOR => nodes::revoke(state, it, now_ms),
+        Any::Node(it) if what == OPERATOR => nodes::gone(state, it, now_ms),
         Any::Node(it) => nodes::remove(state, it, request, raft, now_ms),
-        it @ (Any::Cluster(_) | Any::Task(_)) => Err(refuse(
-            Code::Invalid,
-            tonic::Code::InvalidArgument,
+        it @ (Any::Cluster(_) | Any::Task(_)) => Err(Code::Invalid.refuse(
             format!("a {} is not removed by itself", what.noun),
             match it {
                 Any::Task(_) => "scale its service, or remove that",
@@ -39,10 +36,10 @@ pub(super) fn remove(
     }
 }
 
-fn remove_unused(state: &State, object: &Any) -> Result<Decision, Status> {
+fn remove_unused(state: &State, object: &Any) -> Result<Plan, Status> {
     let key = object.key().ok_or_else(|| overtaken("the object"))?;
     match users(state, key) {
-        users if users.is_empty() => Ok(Plan::about(object.id()).with(Step::Delete(key.to_wire())).into()),
+        users if users.is_empty() => Ok(Plan::about(object.id()).with(Step::Delete(key.to_wire()))),
         users => Err(in_use(&described(object), &users)),
     }
 }
@@ -74,8 +71,7 @@ pub(super) fn in_use(what: &str, users: &[String]) -> Status {
         }
         [..] => users.join(", "),
     };
-    unmet(
-        Code::InUse,
+    Code::InUse.refuse(
         format!("{what} is used by {by}"),
         "change or remove what uses it first",
     )

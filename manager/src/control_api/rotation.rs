@@ -4,7 +4,7 @@ use bulkhead_proto::wire::{MoveSignerRequest, RotateRootRequest};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::Decision;
+use super::change::Plan;
 use super::{Control, cluster};
 use crate::ca::rotation::Next;
 use crate::ca::{self, CaError};
@@ -16,10 +16,10 @@ impl Control {
         state: State,
         request: &RotateRootRequest,
         key: &[u8],
-    ) -> Result<Decision, Status> {
-        let (old, ca, now) = (cluster(&state)?, &self.0.ca, self.now());
+    ) -> Result<Plan, Status> {
+        let (old, ca, now) = (cluster(&state)?, &self.ca, self.now());
         if cluster::is_retry(old, &request.request_id) {
-            return Ok(Decision::done(old));
+            return Ok(Plan::done(old));
         }
         let behind = ca::rotation::behind(&state).map(|node| node.name.as_str());
         let order = cluster::may_rotate(old, request, behind)?;
@@ -37,7 +37,7 @@ impl Control {
         };
         let rotation = ca::rotation::towards(old, order, &next, cross, ca.ring(), now);
         let rotation = rotation.map_err(|error| cluster::no_root(&error))?;
-        Ok(Decision::change(old, ca::rotation::begun(old, rotation)))
+        Ok(Plan::change(old, ca::rotation::begun(old, rotation)))
     }
 
     /// What it comes to that a root's signer is elsewhere: it has to prove there whose key it holds.
@@ -45,16 +45,16 @@ impl Control {
         &self,
         state: State,
         request: &MoveSignerRequest,
-    ) -> Result<Decision, Status> {
+    ) -> Result<Plan, Status> {
         let old = cluster(&state)?;
         if cluster::is_retry(old, &request.request_id) {
-            return Ok(Decision::done(old));
+            return Ok(Plan::done(old));
         }
         let signer = cluster::may_move_signer(old, request.external_signer.as_ref())?;
         let mut failed = None;
         for (_, root, _) in ca::signer::outside(old) {
-            match self.0.ca.probe(root, &signer).await {
-                Ok(()) => return Ok(Decision::change(old, cluster::moved_signer(old, root, signer))),
+            match self.ca.probe(root, &signer).await {
+                Ok(()) => return Ok(Plan::change(old, cluster::moved_signer(old, root, signer))),
                 Err(error) => failed = Some(error),
             }
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bulkhead_proto::wire::{DeployStackRequest, Network, Placement, Service, ServiceSpec, StackChange};
+use bulkhead_proto::wire::{DeployStackRequest, Network, Service, ServiceSpec, StackChange};
 use bulkhead_proto::{Code, ServiceId, limits, selector};
 use bulkhead_raft::state::State;
 use prost::Message as _;
@@ -15,13 +15,10 @@ use super::object::{Stored, newest};
 use super::services::{self, With, free_ports, in_use, revised};
 use crate::orchestrator::revision;
 use crate::refusal::unmet;
-use crate::scheduler::{Board, Refusal, Request, explain, held};
+use crate::scheduler::{Board, explain};
 
 /// Services of one stack. All of them are in one transaction.
 const SERVICES: usize = 256;
-/// Nodes that are named where a service could run, and lines that say why it could not elsewhere.
-const NODES: usize = 5;
-const REASONS: usize = 4;
 
 /// What a request comes to.
 #[derive(Debug)]
@@ -54,14 +51,10 @@ pub(super) fn deploy(state: &State, request: &DeployStackRequest, now_ms: i64) -
     if request.if_index > 0 && changed.is_some_and(|index| index > request.if_index) {
         return Err(overtaken(&format!("stack {}", request.stack)));
     }
-    let mut plan = Plan::default();
     let with = With {
         networks: networks(state, request)?,
         dry_run: request.dry_run,
     };
-    for network in &with.networks {
-        plan = plan.create(network.clone());
-    }
     // Large, and the same for all of them.
     let board = request.dry_run.then(|| Board::of(state.clone()));
     let mut changes = Vec::new();
@@ -76,7 +69,16 @@ pub(super) fn deploy(state: &State, request: &DeployStackRequest, now_ms: i64) -
         let old = standing.remove(&*asked.name);
         let spec = services::resolve(state, asked, old.and_then(newest), &with)?;
         specs.push(spec.clone());
-        let new = next(state, request, old, spec.clone(), now_ms)?;
+        let new = match old {
+            Some(old) => revised(state, old, spec.clone(), now_ms).map_err(|error| {
+                let why = format!("{}: {error}", spec.name);
+                unmet(Code::Invalid, why, "look with `bulkhead stack ps`")
+            })?,
+            None => {
+                let id = ServiceId::from_bytes(derived_id(&request.request_id, &spec.name));
+                revision::create(id, spec.clone(), now_ms)
+            }
+        };
         if old == Some(&new) {
             continue;
         }
@@ -84,7 +86,7 @@ pub(super) fn deploy(state: &State, request: &DeployStackRequest, now_ms: i64) -
         let replaces_tasks = old.is_none_or(|old| number(old) != number(&new));
         let board = board.as_ref().filter(|_| replaces_tasks);
         changes.push(StackChange {
-            placement: board.and_then(|board| placement(board, &new.id, &spec)),
+            placement: board.and_then(|board| Some(explain(board, &new.id, &spec, None)?.placement())),
             before: old.and_then(newest).cloned(),
             after: Some(spec),
             replaces_tasks,
@@ -106,9 +108,16 @@ pub(super) fn deploy(state: &State, request: &DeployStackRequest, now_ms: i64) -
         });
     }
     check_ports(state, &request.stack, &specs)?;
+    let plan = write(state, with.networks, written);
+    Ok(Deployment { plan, changes })
+}
+
+/// The plan that makes these networks, and writes each service in the place of the one before it, if there is one.
+fn write(state: &State, networks: Vec<Network>, services: Vec<(Option<&Service>, Service)>) -> Plan {
+    let mut plan = networks.into_iter().fold(Plan::default(), Plan::create);
     // What was before is history, and goes where all of it does not fit one transaction.
-    let bytes: usize = written.iter().map(|(_, new)| new.encoded_len()).sum();
-    for (old, mut new) in written {
+    let bytes: usize = services.iter().map(|(_, new)| new.encoded_len()).sum();
+    for (old, mut new) in services {
         if bytes > limits::TRANSACTION_BYTES / 2 {
             let needed = in_use(state, &new);
             revision::shorten(&mut new, &needed);
@@ -118,69 +127,15 @@ pub(super) fn deploy(state: &State, request: &DeployStackRequest, now_ms: i64) -
             Some(old) => plan.unless_changed(old).replace(new),
         };
     }
-    Ok(Deployment { plan, changes })
-}
-
-/// A service of the stack with this spec: the one that stands, or a new one.
-fn next(
-    state: &State,
-    request: &DeployStackRequest,
-    old: Option<&Service>,
-    spec: ServiceSpec,
-    now_ms: i64,
-) -> Result<Service, Status> {
-    let name = spec.name.clone();
-    let Some(old) = old else {
-        let id = derived_id(&request.request_id, &name);
-        return Ok(revision::create(ServiceId::from_bytes(id), spec, now_ms));
-    };
-    revised(state, old, spec, now_ms).map_err(|error| {
-        unmet(
-            Code::Invalid,
-            format!("{name}: {error}"),
-            "look with `bulkhead stack ps`",
-        )
-    })
-}
-
-/// Where a task of this spec could run now.
-fn placement(board: &Board, service: &[u8], spec: &ServiceSpec) -> Option<Placement> {
-    let state = board.state();
-    let request = Request::new(state, service, spec)?.with(held(state, spec, None));
-    let told = explain(board, &request);
-    let (fitting, others): (Vec<_>, Vec<_>) = told.groups.iter().partition(|(reasons, _)| reasons.is_empty());
-    let mut nodes: Vec<String> = fitting
-        .iter()
-        .flat_map(|(_, names)| names.iter().cloned())
-        .collect();
-    nodes.sort_unstable();
-    let line = |(reasons, names): &&(Vec<Refusal>, Vec<String>)| {
-        let reasons: Vec<String> = reasons.iter().map(Refusal::to_string).collect();
-        let noun = if names.len() == 1 { "node" } else { "nodes" };
-        format!("{} {noun}: {}", names.len(), reasons.join("; "))
-    };
-    let fitting = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
-    nodes.truncate(NODES);
-    Some(Placement {
-        nodes,
-        fitting,
-        refusals: others.iter().take(REASONS).map(line).collect(),
-        nearest_fix: told.nearest_fix.unwrap_or_default(),
-        ever: told.ever,
-    })
+    plan
 }
 
 /// The networks that are made with the stack: those of it that its services name, and that are not there.
 fn networks(state: &State, request: &DeployStackRequest) -> Result<Vec<Network>, Status> {
     let own = format!("{}_", request.stack);
     let named = request.services.iter().flat_map(|spec| &spec.networks);
-    let named: BTreeSet<&str> = named
-        .map(|it| &*it.name)
-        .filter(|name| name.starts_with(&own))
-        .collect();
-    let missing = named
-        .into_iter()
-        .filter(|name| state.by_name(Network::KIND, name).is_none());
+    let names = named.map(|it| &*it.name).filter(|name| name.starts_with(&own));
+    let missing: BTreeSet<&str> = names.filter(|it| state.named::<Network>(it).is_none()).collect();
     let make = |name: &str| {
         super::networks::check_name(name)?;
         Ok(Network {
@@ -190,7 +145,7 @@ fn networks(state: &State, request: &DeployStackRequest) -> Result<Vec<Network>,
             ..Default::default()
         })
     };
-    missing.map(make).collect()
+    missing.into_iter().map(make).collect()
 }
 
 /// Every port is one service's, also among those that are new.

@@ -9,7 +9,7 @@ use bulkhead_raft::state::{LEVEL, State};
 use prost::Message as _;
 use tonic::Status;
 
-use super::change::{Decision, Plan};
+use super::change::Plan;
 
 fn of(any: Any) -> Object {
     Object { object: Some(any) }
@@ -111,12 +111,10 @@ pub(super) fn applied(state: &mut State, request: &[u8], plan: Plan) {
     assert_eq!(applied.outcome.rejection, None);
 }
 
-/// The plan of a decision that changes something.
-pub(super) fn plan(decision: Decision) -> Plan {
-    match decision {
-        Decision::Commit(plan) => plan,
-        Decision::Done { .. } => panic!("a change was expected"),
-    }
+/// A plan that must change something.
+pub(super) fn plan(plan: Plan) -> Plan {
+    assert!(!plan.changes.is_empty(), "a change was expected");
+    plan
 }
 
 /// Checks code, message and hint of a refusal.

@@ -2,19 +2,19 @@
 
 use bulkhead_identity::seam::Entropy;
 use bulkhead_proto::wire::{
-    Cluster, CreateVolumeRequest, Node, Role, Secret, Service, ServiceSpec, Task, TaskState, Volume,
+    Cluster, CreateVolumeRequest, Node, Role, Secret, Service, ServiceSpec, Task, Volume,
 };
 use bulkhead_proto::{Code, limits};
-use bulkhead_raft::state::{Key, State};
+use bulkhead_raft::state::State;
 use tonic::Status;
 use zeroize::Zeroizing;
 
-use super::change::{Decision, Plan, new_id};
-use super::object::{Stored, find, get, label, newest};
+use super::change::Plan;
+use super::object::{find_if_named, label, newest};
 use super::remove::in_use;
 use super::{check, secrets};
 use crate::key_ring::KeyRing;
-use crate::refusal::{internal, refuse, unmet};
+use crate::refusal::{internal, unmet};
 use crate::scheduler::may_use;
 
 /// Random bytes for a volume that has a size: the id of its secret, and that secret's value.
@@ -43,8 +43,7 @@ pub(super) fn create(
     state: &State,
     request: &CreateVolumeRequest,
     key: impl Fn() -> Result<Secret, Status>,
-) -> Result<Decision, Status> {
-    let id = new_id(&request.volume_id)?;
+) -> Result<Plan, Status> {
     check::file_name(&request.name)?;
     check::labels(&request.labels)?;
     let sizes = limits::VOLUME_BYTES_MIN..=limits::VOLUME_BYTES_MAX;
@@ -54,14 +53,17 @@ pub(super) fn create(
             "a volume has 16 MiB to 16 TiB, or none set aside",
         ));
     }
-    let mut plan = Plan::about(&id);
-    let mut node_id = Vec::new();
-    if !request.node.is_empty() {
-        let node = find::<Node>(state, &request.node)?;
+    let mut volume = Volume {
+        id: request.volume_id.clone(),
+        name: request.name.clone(),
+        labels: request.labels.clone(),
+        size_bytes: request.size_bytes,
+        ..Default::default()
+    };
+    let mut plan = Plan::about(&volume.id);
+    if let Some(node) = find_if_named::<Node>(state, &request.node)? {
         if node.role() != Role::Worker {
-            return Err(refuse(
-                Code::Invalid,
-                tonic::Code::InvalidArgument,
+            return Err(Code::Invalid.refuse(
                 format!("node {} is no worker, and only those have volumes", label(node)),
                 "name a worker; `bulkhead node ls` shows the roles",
             ));
@@ -75,29 +77,20 @@ pub(super) fn create(
             ));
         }
         plan = plan.unless_changed(node);
-        node_id.clone_from(&node.id);
+        volume.node_id.clone_from(&node.id);
     }
-    let mut secret_id = Vec::new();
     if request.size_bytes > 0 {
         let secret = key()?;
-        secret_id.clone_from(&secret.id);
+        volume.secret_id.clone_from(&secret.id);
         plan = plan.create(secret);
     }
-    let volume = Volume {
-        id: id.to_vec(),
-        secret_id,
-        name: request.name.clone(),
-        labels: request.labels.clone(),
-        size_bytes: request.size_bytes,
-        node_id,
-        ..Default::default()
-    };
-    Ok(plan.create(volume).into())
+
+    Ok(plan.create(volume))
 }
 
 /// Asks a volume that nobody uses to go. Its record stays until its node says that nothing is left; by force it goes at once,
 /// and so it does where that node is no longer in the cluster.
-pub(super) fn remove(state: &State, volume: &Volume, force: bool) -> Result<Decision, Status> {
+pub(super) fn remove(state: &State, volume: &Volume, force: bool) -> Result<Plan, Status> {
     // Services that mount it would miss it also without a replica.
     let services = services(state, volume).map(|it| format!("service {}", label(it)));
     let tasks = live(state, volume).map(|it| format!("task {}", label(it)));
@@ -105,25 +98,16 @@ pub(super) fn remove(state: &State, volume: &Volume, force: bool) -> Result<Deci
     if !users.is_empty() {
         return Err(in_use(&format!("volume {}", label(volume)), &users));
     }
-    if force || get::<Node>(state, &volume.node_id).is_none() {
+    if force || state.by_id::<Node>(&volume.node_id).is_none() {
         let plan = Plan::about(&volume.id).unless_changed(volume).delete(volume);
-        return Ok(secrets::without(plan, state, &volume.secret_id).into());
+        return Ok(secrets::without(plan, state, &volume.secret_id));
     }
-    let leaves = Volume {
-        removing: true,
-        ..volume.clone()
-    };
-    Ok(Decision::change(volume, leaves))
+    Ok(Plan::edit(volume, |it| it.removing = true))
 }
 
 /// Tasks that use it, or will: those that have not ended.
-pub(super) fn live<'a>(state: &'a State, volume: &Volume) -> impl Iterator<Item = &'a Task> + use<'a> {
-    let key = Key::parse(Volume::KIND, &volume.id);
-    let tasks = key.into_iter().flat_map(|key| state.users::<Task>(key));
-    tasks.filter(|task| {
-        let state = task.status.as_ref().map_or(0, |it| it.state);
-        state < TaskState::Complete.into()
-    })
+pub(super) fn live<'a>(state: &'a State, volume: &'a Volume) -> impl Iterator<Item = &'a Task> {
+    state.users_of::<Task>(volume).filter(|task| task.is_live())
 }
 
 /// The services that mount it, or may.
@@ -136,13 +120,14 @@ pub(super) fn services<'a>(state: &'a State, volume: &'a Volume) -> impl Iterato
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{TaskStatus, VolumeMount};
+    use bulkhead_proto::wire::{TaskState, TaskStatus, VolumeMount};
 
+    use super::super::object::{Stored as _, find};
     use super::super::testing::{applied, image, node, plan, refused, service, state, task, volume};
     use super::*;
 
     /// What it comes to that somebody removes the volume of this name.
-    fn removed(state: &State, name: &str, force: bool) -> Result<Decision, Status> {
+    fn removed(state: &State, name: &str, force: bool) -> Result<Plan, Status> {
         remove(state, find(state, name)?, force)
     }
 
@@ -166,12 +151,12 @@ mod tests {
         };
         let decided = plan(create(&state, &request, key).expect("planned"));
         applied(&mut state, &[5; 16], decided);
-        let secret = get::<Secret>(&state, &[11; 16]).expect("made with it");
+        let secret = state.by_id::<Secret>(&[11; 16]).expect("made with it");
         let users = super::super::remove::users(&state, secret.key().expect("an id"));
         assert_eq!(users, ["volume data"]);
         let decided = plan(removed(&state, "data", true).expect("planned"));
         applied(&mut state, &[4; 16], decided);
-        assert!(get::<Secret>(&state, &[11; 16]).is_none());
+        assert!(state.by_id::<Secret>(&[11; 16]).is_none());
     }
 
     #[test]
@@ -246,10 +231,7 @@ mod tests {
         applied(&mut state, &[4; 16], decided);
         let leaves = find::<Volume>(&state, "data-x").expect("until its node says so");
         assert!(leaves.removing);
-        assert!(matches!(
-            removed(&state, "data-x", false),
-            Ok(Decision::Done { .. })
-        ));
+        assert!(removed(&state, "data-x", false).is_ok_and(|it| it.changes.is_empty()));
         let decided = plan(removed(&state, "data-x", true).expect("by force"));
         applied(&mut state, &[6; 16], decided);
         assert!(find::<Volume>(&state, "data-x").is_err());

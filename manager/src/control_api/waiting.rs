@@ -3,38 +3,30 @@
 use bulkhead_identity::csr;
 use bulkhead_proto::Code;
 use bulkhead_proto::selector::{Selector, starts_id};
-use bulkhead_proto::wire::{
-    Cluster, JudgeWaiting, Node, NodeRequest, Ticket, Waiting, change::Change as Step,
-};
+use bulkhead_proto::wire::{JudgeWaiting, Node, NodeRequest, Ticket, Waiting, change::Change as Step};
 use bulkhead_raft::state::State;
 use data_encoding::HEXLOWER;
 use tonic::Status;
 
-use super::change::{Decision, Plan};
+use super::change::{Plan, cluster};
 use super::object::{ambiguous, labelled, machines};
 use crate::ca::{Ca, Validity, admission, signing_refused};
-use crate::refusal::{internal, refuse, unmet};
+use crate::refusal::{internal, unmet};
 
 /// Makes a node of who waits.
 pub(super) async fn approve(
     state: &State,
-    cluster: &Cluster,
     request: &NodeRequest,
     ca: &Ca,
     now_ms: i64,
-) -> Result<Decision, Status> {
+) -> Result<Plan, Status> {
+    let cluster = cluster(state)?;
     let (ticket, who) = match find(state, &request.selector)? {
         Found::Waits(ticket, who) => (ticket, who),
-        Found::Node(node) => return Ok(Decision::done(node)),
+        Found::Node(node) => return Ok(Plan::done(node)),
     };
-    let new = admission::approve(state, ticket, who, now_ms).map_err(|it| {
-        refuse(
-            it.code(),
-            tonic::Code::FailedPrecondition,
-            it.to_string(),
-            it.hint(),
-        )
-    })?;
+    let new = admission::approve(state, ticket, who, now_ms);
+    let new = new.map_err(|it| unmet(it.code(), it.to_string(), it.hint()))?;
     let key =
         csr::public_key(&who.csr).map_err(|error| internal("holds a bad certificate request", &error))?;
     let validity = Validity::of_role(new.role, cluster, now_ms);
@@ -47,11 +39,11 @@ pub(super) async fn approve(
         .unless_changed(ticket)
         .unless_changed(cluster);
     plan.changes = new.changes(signed, now_ms);
-    Ok(plan.into())
+    Ok(plan)
 }
 
 /// Ends the wait; the key never joins with this ticket.
-pub(super) fn reject(state: &State, request: &NodeRequest) -> Result<Decision, Status> {
+pub(super) fn reject(state: &State, request: &NodeRequest) -> Result<Plan, Status> {
     let (ticket, who) = match find(state, &request.selector)? {
         Found::Waits(ticket, who) => (ticket, who),
         Found::Node(node) => {
@@ -67,7 +59,7 @@ pub(super) fn reject(state: &State, request: &NodeRequest) -> Result<Decision, S
         key_id: who.key_id.clone(),
         admit: false,
     });
-    Ok(Plan::about(&who.node_id).with(judgement).into())
+    Ok(Plan::about(&who.node_id).with(judgement))
 }
 
 #[derive(Clone, Copy)]
@@ -84,17 +76,16 @@ fn find<'a>(state: &'a State, selector: &str) -> Result<Found<'a>, Status> {
     let is_meant = |who: &Waiting| {
         meant.means(&who.node_id, Some(&who.name)) || starts_id(selector, &HEXLOWER.encode(&who.key_id))
     };
-    let waits = waiting(state).filter(|(_, who)| is_meant(who));
+    let mut found = Vec::new();
+    for ticket in state.tickets() {
+        let waiting = ticket.waiting.iter().filter(|who| is_meant(who));
+        found.extend(waiting.map(|who| Found::Waits(ticket, who)));
+    }
     let nodes = machines(state).filter(|it| meant.means(&it.id, Some(&it.name)));
-    let found: Vec<Found<'_>> = waits
-        .map(|(ticket, who)| Found::Waits(ticket, who))
-        .chain(nodes.map(Found::Node))
-        .collect();
+    found.extend(nodes.map(Found::Node));
     match found[..] {
         [found] => Ok(found),
-        [] => Err(refuse(
-            Code::NotFound,
-            tonic::Code::NotFound,
+        [] => Err(Code::NotFound.refuse(
             format!("nobody waits for approval as '{selector}'"),
             "`bulkhead node ls --filter state=waiting` shows who does",
         )),
@@ -106,12 +97,6 @@ fn find<'a>(state: &'a State, selector: &str) -> Result<Found<'a>, Status> {
             Err(ambiguous("node", selector, each))
         }
     }
-}
-
-fn waiting(state: &State) -> impl Iterator<Item = (&Ticket, &Waiting)> {
-    state
-        .tickets()
-        .flat_map(|ticket| ticket.waiting.iter().map(move |who| (ticket, who)))
 }
 
 #[cfg(test)]

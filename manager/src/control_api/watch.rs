@@ -8,8 +8,8 @@ use bulkhead_proto::wire::{Kind, WatchRequest, WatchResponse};
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::Replica;
 use bulkhead_raft::state::{Compacted, Event};
-use futures::StreamExt as _;
-use futures::stream::{BoxStream, try_unfold};
+use futures::stream::{BoxStream, iter, try_unfold};
+use futures::{StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use tonic::Status;
 
@@ -52,17 +52,11 @@ pub(super) fn watch(
             let events = replica.events_since(after).map_err(|error| compacted(&error))?;
             let reached = events.last().map_or(reached, |it| it.index.max(reached));
             let messages = batches(&events, &kinds, reached);
-            Ok::<_, Status>(Some((
-                futures::stream::iter(messages.into_iter().map(Ok)),
-                (replica, reached),
-            )))
+            let messages = iter(messages).map(Ok::<_, Status>);
+            Ok::<_, Status>(Some((messages, (replica, reached))))
         }
     });
-    let flat = batches.flat_map(|batch| match batch {
-        Ok(messages) => messages.boxed(),
-        Err(status) => futures::stream::iter([Err(status)]).boxed(),
-    });
-    Ok(futures::stream::iter([Ok(begun)]).chain(flat).boxed())
+    Ok(iter([Ok(begun)]).chain(batches.try_flatten()).boxed())
 }
 
 fn compacted(error: &Compacted) -> Status {

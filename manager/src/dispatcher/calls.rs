@@ -11,8 +11,8 @@ use bulkhead_identity::csr::PublicKey;
 use bulkhead_identity::workload::{Party, Workload};
 use bulkhead_proto::egress::Host;
 use bulkhead_proto::wire::{
-    Call, CallVerdict, CalledService, CalledServices, CalledTask, CertifyTasksRequest, CertifyTasksResponse,
-    DesiredState, Kind, KnownAs, NetworkMember, Node, Service, ServiceSpec, Task, TaskKey, TaskState,
+    CallVerdict, CalledService, CalledServices, CalledTask, CertifyTasksRequest, CertifyTasksResponse, Kind,
+    KnownAs, NetworkMember, Node, Service, ServiceSpec, Task, TaskKey, TaskState,
 };
 use bulkhead_proto::{ClusterId, Code, NodeId, TaskId, limits, policy};
 use bulkhead_raft::state::{Difference, Key, State, Stored as _, newest};
@@ -21,8 +21,6 @@ use tonic::Status;
 use super::own;
 use crate::authz::stale;
 use crate::context::Context;
-use crate::orchestrator::task::is_live;
-use crate::refusal::refuse;
 use crate::view;
 
 /// Of a service that has far more tasks than are told, so many are looked at: while they begin, most are not ready.
@@ -32,19 +30,17 @@ const LOOKED_AT: usize = 16 * limits::CALLED_TASKS;
 pub(super) fn told(state: &State, node: NodeId) -> CalledServices {
     // Those that are to stop, too: their calls go on to their end. One that counts as lost may run there still, and is not to be left without its
     // service's word. Most tasks of a node have their spec in common with others.
-    let is_lost = |task: &Task| {
-        task.status
-            .as_ref()
-            .is_some_and(|it| it.state() == TaskState::Lost)
-    };
+
     let mut specs = BTreeMap::new();
-    for task in view::tasks_of(state, node).filter(|task| is_live(task) || is_lost(task)) {
+    for task in view::tasks_of(state, node).filter(|task| task.is_live() || task.state() == TaskState::Lost) {
         let key = (&task.service_id, task.spec_version);
-        specs.entry(key).or_insert_with(|| view::spec_of(state, task));
+        specs.entry(key).or_insert(task);
     }
     let mut told: BTreeMap<&str, CalledService> = BTreeMap::new();
-    for (service, spec) in specs.into_values().flatten() {
-        let Some(own) = newest(service) else { continue };
+    for task in specs.into_values() {
+        let (Some(spec), Some(own)) = (view::spec_of(state, task), view::newest_of(state, task)) else {
+            continue;
+        };
         if has_say(own) {
             let entry = told.entry(&own.name).or_insert_with(|| about(own));
             let members = members(state, own).map(|(_, spec)| &spec.name);
@@ -120,16 +116,13 @@ fn known_members<'a>(
     let members: Vec<_> = members(state, own).collect();
     let hosts = own.egress.iter().filter_map(|it| it.host.parse().ok());
     let hosts: Vec<Host> = hosts.filter(|it| *it != Host::Any).collect();
-    let names = names_of(own, own).into_iter();
-    let names: Vec<String> = names
-        .filter(|(rank, _)| *rank != Rank::Alias)
-        .map(|it| it.1)
-        .collect();
+    let mut names = names_of(own, own);
+    names.retain(|(rank, _)| *rank != Rank::Alias);
     let is_meant = |name: &str| {
         let mut calls = own.calls.iter();
         let is_outside = hosts.iter().any(|it| it.has_name(name));
         is_outside
-            || names.iter().any(|it| it == name)
+            || names.iter().any(|(_, own)| own == name)
             || calls.any(|it| it.service == name || it.alias == name)
     };
     let mut owners: BTreeMap<String, (Rank, usize)> = BTreeMap::new();
@@ -190,7 +183,7 @@ fn about(spec: &ServiceSpec) -> CalledService {
 }
 
 fn named<'a>(state: &'a State, name: &str) -> Option<(&'a Service, &'a ServiceSpec)> {
-    let service = Service::of(state.by_name(Kind::Service, name)?)?;
+    let service = state.named(name)?;
     Some((service, newest(service)?))
 }
 
@@ -206,12 +199,12 @@ pub(super) fn ready<'a>(
         let before = state.users::<Task>(key);
         after.chain(before.take_while(move |task| task.id[..] < *from))
     });
-    all.take(LOOKED_AT).filter(|task| is_ready(task))
+    all.take(LOOKED_AT).filter(|task| task.is_serving())
 }
 
 /// The task with where its node takes calls; nothing while that is not known.
 pub(super) fn called_task(state: &State, task: &Task) -> Option<CalledTask> {
-    let node = state.node(NodeId::try_from(&task.node_id[..]).ok()?)?;
+    let node = state.by_id(&task.node_id)?;
     Some(CalledTask {
         task_id: task.id.clone(),
         address: address(node)?.to_string(),
@@ -231,75 +224,54 @@ pub(super) fn host(node: &Node) -> Option<IpAddr> {
     }
 }
 
-/// Whether calls go to the task: it runs, which it does once its health check passed, and is not to stop.
-pub(super) fn is_ready(task: &Task) -> bool {
-    let runs = task
-        .status
-        .as_ref()
-        .is_some_and(|it| it.state() == TaskState::Running);
-    runs && task.desired() == DesiredState::Running
-}
-
 /// What becomes of each call that a service declares, and what would let it.
 pub fn verdicts(state: &State, spec: &ServiceSpec) -> Vec<CallVerdict> {
-    let verdict = |call: &Call| {
-        let called = named(state, &call.service);
-        let (answering, refusal, fix) = match called {
-            None => (0, "there is no such service".to_owned(), String::new()),
-            Some((_, called)) if !may_call(spec, called) => {
-                let fix = format!(
-                    "bulkhead service update {} --allow-from-add {}",
-                    called.name, spec.name
-                );
-                (0, "it does not let this service call it".to_owned(), fix)
-            }
-            Some((service, _)) => {
-                let tasks = service.key().into_iter().flat_map(|key| state.users::<Task>(key));
-                match tasks.filter(|task| is_ready(task)).count() {
-                    0 => (0, "none of its replicas runs".to_owned(), String::new()),
-                    count => (count, String::new(), String::new()),
-                }
-            }
+    let verdict = |name: &str, port| {
+        let mut verdict = CallVerdict {
+            service: name.to_owned(),
+            port,
+            ..Default::default()
         };
-        let permissions = called.and_then(|(_, its)| its.policy.as_ref());
-        let permissions = permissions
-            .filter(|it| !it.audit)
-            .into_iter()
-            .flat_map(|it| &it.permissions);
-        CallVerdict {
-            permissions: permissions
-                .filter(|it| it.allow.contains(&spec.name))
-                .cloned()
-                .collect(),
-            service: call.service.clone(),
-            port: call.port,
-            answering: u32::try_from(answering).unwrap_or(u32::MAX),
-            refusal,
-            fix,
+        let Some((service, called)) = named(state, name) else {
+            verdict.refusal = "there is no such service".into();
+            return verdict;
+        };
+        let enforced = called.policy.iter().filter(|it| !it.audit);
+        let permissions = enforced.flat_map(|it| &it.permissions);
+        let own = permissions.filter(|it| it.allow.contains(&spec.name));
+        verdict.permissions = own.cloned().collect();
+        if !may_call(spec, called) {
+            verdict.refusal = "it does not let this service call it".into();
+            verdict.fix = format!("bulkhead service update {name} --allow-from-add {}", spec.name);
+            return verdict;
         }
+        let serving = state.users_of::<Task>(service).filter(|it| it.is_serving());
+        verdict.answering = u32::try_from(serving.count()).unwrap_or(u32::MAX);
+        if verdict.answering == 0 {
+            verdict.refusal = "none of its replicas runs".into();
+        }
+        verdict
     };
-    let members = members(state, spec).map(|(_, its)| Call {
-        service: its.name.clone(),
-        ..Default::default()
-    });
-    let members = members.filter(|it| spec.calls.iter().all(|call| call.service != it.service));
-    let calls: Vec<Call> = spec.calls.iter().cloned().chain(members).collect();
-    calls.iter().map(verdict).collect()
+    let declared = spec.calls.iter().map(|it| verdict(&it.service, it.port));
+    let members = members(state, spec).map(|(_, its)| &its.name);
+    let members = members.filter(|name| spec.calls.iter().all(|call| call.service != **name));
+    declared.chain(members.map(|name| verdict(name, 0))).collect()
+}
+
+/// The newest spec of the service of a task that began or ceased to take calls, if that is the change.
+pub(super) fn serving_changed<'a>(state: &'a State, difference: &Difference<'_>) -> Option<&'a ServiceSpec> {
+    let (old, new) = difference.of::<Task>()?;
+    let changed = old.is_some_and(Task::is_serving) != new.is_some_and(Task::is_serving);
+    view::newest_of(state, old.or(new).filter(|_| changed)?)
 }
 
 /// The services whose nodes have to hear of a change, by name: who calls a service hears of its tasks and of its word.
 pub(super) fn concerned<'a>(state: &'a State, difference: &Difference<'a>) -> Vec<&'a str> {
-    let of = |task: &Task| state.one::<Service>(Key::parse(Kind::Service, &task.service_id)?);
-    let mut called: Vec<&ServiceSpec> = Vec::new();
-    if let Some((old, new)) = difference.of::<Task>() {
-        if old.is_some_and(is_ready) != new.is_some_and(is_ready) {
-            called.extend(old.or(new).and_then(of).and_then(newest));
-        }
-    } else if let Some((old, new)) = difference.of::<Node>() {
+    let mut called = Vec::from_iter(serving_changed(state, difference));
+    if let Some((old, new)) = difference.of::<Node>() {
         if old.is_some() && old.and_then(address) != new.and_then(address) {
-            let node = new.and_then(|node| node.key());
-            let tasks = node.into_iter().flat_map(|node| state.users::<Task>(node));
-            let services = tasks.filter_map(of).filter_map(newest);
+            let tasks = new.into_iter().flat_map(|node| state.users_of(node));
+            let services = tasks.filter_map(|task| view::newest_of(state, task));
             let services: BTreeMap<&str, _> = services.map(|it| (&*it.name, it)).collect();
             called.extend(services.into_values());
         }
@@ -320,11 +292,9 @@ pub(super) fn concerned<'a>(state: &'a State, difference: &Difference<'a>) -> Ve
 
 /// The nodes on which tasks of these services are.
 pub(super) fn nodes_of(state: &State, services: &BTreeSet<&str>) -> BTreeSet<NodeId> {
-    let services = services.iter().filter_map(|name| named(state, name)?.0.key());
-    let tasks = services.flat_map(|service| state.users::<Task>(service));
-    tasks
-        .filter_map(|task| NodeId::try_from(&task.node_id[..]).ok())
-        .collect()
+    let services = services.iter().filter_map(|name| state.named::<Service>(name));
+    let tasks = services.flat_map(|service| state.users_of::<Task>(service));
+    tasks.filter_map(|it| it.node_id[..].try_into().ok()).collect()
 }
 
 /// Whom a node may speak for: a live task of its own, and without one whoever calls its published ports.
@@ -334,8 +304,8 @@ fn party(state: &State, node: NodeId, asked: &TaskKey) -> Option<Party> {
     }
     let id = TaskId::try_from(&asked.task_id[..]).ok()?;
     let task = own::task(state, node, id).ok()??;
-    let (service, spec) = view::spec_of(state, task).filter(|_| is_live(task))?;
-    let service = newest(service)?.name.clone();
+    let spec = view::spec_of(state, task).filter(|_| task.is_live())?;
+    let service = view::newest_of(state, task)?.name.clone();
     match asked.program {
         true => spec.workload_api.then_some(Party::Program { service }),
         false => Some(Party::Task { service, task: id }),
@@ -348,17 +318,10 @@ pub(super) fn certify(
     node: NodeId,
     request: &CertifyTasksRequest,
 ) -> Result<CertifyTasksResponse, Status> {
-    if request.tasks.len() > limits::TASK_KEYS {
-        return Err(refuse(
-            Code::Invalid,
-            tonic::Code::InvalidArgument,
-            format!(
-                "{} keys; at most {} are certified at once",
-                request.tasks.len(),
-                limits::TASK_KEYS
-            ),
-            "ask again for the others",
-        ));
+    let (keys, most) = (request.tasks.len(), limits::TASK_KEYS);
+    if keys > most {
+        let why = format!("{keys} keys; at most {most} are certified at once");
+        return Err(Code::Invalid.refuse(why, "ask again for the others"));
     }
     let state = context.replica.state();
     let cluster = state.cluster().ok_or_else(stale)?;
@@ -376,18 +339,15 @@ pub(super) fn certify(
         let key = PublicKey::from_spki(&asked.public_key).ok()?;
         issuer.issue(&workload, &key, now).ok()
     };
+    let certificates = request.tasks.iter().map(certificate);
     Ok(CertifyTasksResponse {
-        certificates: request
-            .tasks
-            .iter()
-            .map(|asked| certificate(asked).unwrap_or_default())
-            .collect(),
+        certificates: certificates.map(Option::unwrap_or_default).collect(),
         issuers: issuers.iter().map(|it| it.der().to_vec()).collect(),
     })
 }
 #[cfg(test)]
 pub(super) mod testing {
-    use bulkhead_proto::wire::{NodeDescription, Role, ServiceVersion, TaskStatus};
+    use bulkhead_proto::wire::{Call, DesiredState, NodeDescription, Role, ServiceVersion, TaskStatus};
 
     use super::*;
     pub(in crate::dispatcher) use crate::testing::commit;
@@ -447,7 +407,7 @@ pub(super) mod testing {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::Change;
+    use bulkhead_proto::wire::{Change, DesiredState};
     use bulkhead_raft::state::{create, replace};
 
     use super::testing::{commit, node, service, task};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bulkhead_proto::wire::{
     ExecCommand, ExecInput, ExecOutput, ExecRequest, Image, Task, Volume, session_down::Message as Down,
 };
-use bulkhead_proto::{Code, ImageId, NodeId};
+use bulkhead_proto::{Code, NodeId};
 use bulkhead_raft::state::State;
 use futures::stream::{BoxStream, unfold};
 use futures::{Stream, StreamExt as _};
@@ -19,7 +19,6 @@ use super::Sessions;
 use super::assignments::assigned;
 use super::secrets::opened;
 use crate::key_ring::KeyRing;
-use crate::refusal::refuse;
 
 /// A worker opens its stream within this time.
 const OPENED: Duration = Duration::from_secs(5);
@@ -55,15 +54,6 @@ pub(super) struct Waiting {
     output: oneshot::Sender<Outputs>,
 }
 
-/// Takes the entry of a worker that did not come away.
-struct Entry<'a>(&'a Sessions, u64);
-
-impl Drop for Entry<'_> {
-    fn drop(&mut self) {
-        self.0.waiting().remove(&self.1);
-    }
-}
-
 /// What to ask of the worker; nothing where a task's service or image is gone.
 fn request(state: &State, ring: &KeyRing, target: Target<'_>, command: ExecCommand) -> Option<ExecRequest> {
     let task = match target {
@@ -82,8 +72,7 @@ fn request(state: &State, ring: &KeyRing, target: Target<'_>, command: ExecComma
         }
     };
     let assigned = assigned(state, task)?;
-    let image = ImageId::try_from(assigned.spec.as_ref()?.image_id.as_slice()).ok()?;
-    let image: &Image = state.image(image)?;
+    let image: &Image = state.by_id(&assigned.spec.as_ref()?.image_id)?;
     Some(ExecRequest {
         image: Some(image.clone()),
         task: Some(assigned),
@@ -107,24 +96,16 @@ impl Sessions {
         let node = NodeId::try_from(target.node_id()).map_err(|_| out_of_reach())?;
         let request = request(state, ring, target, command).ok_or_else(out_of_reach)?;
         let (input, heard) = until_left(input);
-        let (sender, output) = oneshot::channel();
-        let waiting = Waiting {
-            node,
-            input,
-            output: sender,
-        };
-        let stream = self.number();
-        self.waiting().insert(stream, waiting);
-        let entry = Entry(self, stream);
+        let (output, opened) = oneshot::channel();
+        let (stream, _asking) = self.begin_asking();
+        self.waiting().insert(stream, Waiting { node, input, output });
         if !self.tell(node, Down::Exec(ExecRequest { stream, ..request })) {
             return Err(out_of_reach());
         }
-        let output = timeout(OPENED, output).await;
-        drop(entry);
-        let Ok(Ok(output)) = output else {
-            return Err(out_of_reach());
-        };
-        Ok(heard.by(output))
+        match timeout(OPENED, opened).await {
+            Ok(Ok(output)) => Ok(holding(output, heard)),
+            _ => Err(out_of_reach()),
+        }
     }
 
     /// Joins the stream that a worker opened to the one that it was asked for: what its program reads. Nothing where this worker
@@ -139,37 +120,30 @@ impl Sessions {
     }
 }
 
-/// Somebody hears what a program writes. What it reads ends with this.
-pub(crate) struct Heard(DropGuard);
-
-/// What an operator sends for as long as it is also answered: one whose right is over may keep its side open, and is not heard.
-pub(crate) fn until_left(from: Streaming<ExecInput>) -> (Inputs, Heard) {
+/// What an operator sends until the guard is dropped, which the answer holds: one whose right is over may keep its side open, and is not heard.
+pub(crate) fn until_left(from: Streaming<ExecInput>) -> (Inputs, DropGuard) {
     let over = CancellationToken::new();
     let next =
         |mut from: Streaming<ExecInput>| async { from.message().await.ok().flatten().map(|it| (it, from)) };
     let inputs = unfold(from, next).take_until(over.clone().cancelled_owned());
-    (inputs.boxed(), Heard(over.drop_guard()))
+    (inputs.boxed(), over.drop_guard())
 }
 
-impl Heard {
-    /// Until these are dropped.
-    pub(crate) fn by(
-        self,
-        outputs: impl Stream<Item = Result<ExecOutput, Status>> + Send + 'static,
-    ) -> Outputs {
-        let guarded = outputs.map(move |part| {
-            let _until_it_is_dropped = &self.0;
-            part
-        });
-        guarded.boxed()
-    }
+/// A stream that keeps a guard until it is dropped.
+pub(crate) fn holding<T>(
+    stream: impl Stream<Item = T> + Send + 'static,
+    guard: impl Send + 'static,
+) -> BoxStream<'static, T> {
+    let guarded = stream.map(move |part| {
+        let _until_it_is_dropped = &guard;
+        part
+    });
+    guarded.boxed()
 }
 
 /// The worker's side ended without a word about the program.
 fn lost() -> Status {
-    refuse(
-        Code::OutcomeUnknown,
-        tonic::Code::Unavailable,
+    Code::OutcomeUnknown.refuse(
         "the connection with the task's worker ended while this ran, and this with it",
         "look what it did before you try again; `bulkhead node ls` shows whether the node is up",
     )
@@ -177,9 +151,7 @@ fn lost() -> Status {
 
 /// No manager reaches the task's worker at this moment.
 pub fn out_of_reach() -> Status {
-    refuse(
-        Code::NotReady,
-        tonic::Code::Unavailable,
+    Code::NotReady.refuse(
         "the task's worker cannot be reached now",
         "try again shortly; `bulkhead node ls` shows whether its node is up",
     )

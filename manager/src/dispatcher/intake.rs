@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bulkhead_proto::NodeId;
 use bulkhead_proto::planted::{Bug, planted};
 use bulkhead_proto::wire::TaskObserved;
-use bulkhead_proto::{NodeId, TaskId};
 use prost::Message as _;
 
 /// Bytes that a worker may bring in at once. A report has 200 bytes, and up to 17 KiB where a task starts.
@@ -52,18 +52,11 @@ fn time(bytes: u64) -> Duration {
 /// What a worker reported and is not on its way to the log yet.
 #[derive(Debug, Default)]
 pub(super) struct Intake {
-    waiting: BTreeMap<TaskId, TaskObserved>,
-    batches: usize,
-    sequence: u64,
-}
-
-/// What goes to the log together, and what the worker is told once it is there.
-#[derive(Debug)]
-pub(super) struct Taken {
-    pub(super) observed: Vec<TaskObserved>,
-    /// The last batch that is in it, and how many are.
-    pub(super) sequence: u64,
+    /// By the id of the task.
+    pub(super) waiting: BTreeMap<Vec<u8>, TaskObserved>,
+    /// How many batches are in it, and the last of them: the worker is told that once they are in the log.
     pub(super) batches: usize,
+    pub(super) sequence: u64,
 }
 
 impl Intake {
@@ -71,45 +64,18 @@ impl Intake {
     pub(super) fn add(&mut self, observed: Vec<TaskObserved>, sequence: u64) {
         let state = |report: &TaskObserved| report.status.as_ref().map_or(0, |it| it.state);
         for report in observed {
-            let Ok(task) = TaskId::try_from(report.task_id.as_slice()) else {
-                continue; // the check found an id in it
-            };
-            let newer = self
-                .waiting
-                .get(&task)
-                .is_none_or(|old| state(old) <= state(&report));
-            if newer {
-                self.waiting.insert(task, report);
+            let old = self.waiting.get(&report.task_id);
+            if old.is_none_or(|old| state(old) <= state(&report)) {
+                self.waiting.insert(report.task_id.clone(), report);
             }
         }
         self.batches += 1;
         self.sequence = sequence;
     }
 
-    /// Batches that wait.
-    pub(super) fn batches(&self) -> usize {
-        self.batches
-    }
-
-    /// All that waits.
-    pub(super) fn take(&mut self) -> Taken {
-        let Self {
-            waiting,
-            batches,
-            sequence,
-        } = std::mem::take(self);
-        Taken {
-            observed: waiting.into_values().collect(),
-            sequence,
-            batches,
-        }
-    }
-}
-
-impl Taken {
     /// What it takes off the worker's allowance.
     pub(super) fn bytes(&self) -> usize {
-        let reports = self.observed.iter().map(|it| it.encoded_len() + REPORT);
+        let reports = self.waiting.values().map(|it| it.encoded_len() + REPORT);
         HANDED_IN + reports.sum::<usize>()
     }
 }
@@ -183,7 +149,7 @@ mod tests {
             let all = (0..1_000).map(|task| report(task, state, &profile));
             intake.add(all.collect(), 1);
             assert!(allowances.wait(WORKER, SECOND).is_zero(), "{state:?}");
-            allowances.spend(WORKER, intake.take().bytes(), SECOND);
+            allowances.spend(WORKER, intake.bytes(), SECOND);
         }
     }
 
@@ -196,13 +162,11 @@ mod tests {
         }
         intake.add(vec![report(2, TaskState::Failed, "the end")], 4);
         intake.add(vec![report(2, TaskState::Running, "late")], 5);
-        assert_eq!(intake.batches(), 5);
-        let taken = intake.take();
-        assert_eq!((taken.sequence, taken.batches, intake.batches()), (5, 5, 0));
+        assert_eq!((intake.sequence, intake.batches), (5, 5));
         let wanted = [
             report(1, TaskState::Running, "three"),
             report(2, TaskState::Failed, "the end"),
         ];
-        assert_eq!(taken.observed, wanted);
+        assert_eq!(Vec::from_iter(intake.waiting.into_values()), wanted);
     }
 }

@@ -10,7 +10,7 @@ use bulkhead_identity::seam::millis;
 use bulkhead_proto::planted::{Bug, planted};
 use bulkhead_proto::wire::{LogUp, Node, Role, SeenCall, Task};
 use bulkhead_proto::{NodeId, TaskId, limits};
-use bulkhead_raft::state::{State, newest};
+use bulkhead_raft::state::State;
 
 use crate::view;
 
@@ -46,18 +46,18 @@ pub(super) fn log(mut part: LogUp, asked: TaskId, now_ms: i64) -> Result<LogUp, 
     if foreign && !planted(Bug::TakesForeignLines) {
         return Err(Foreign::Line);
     }
-    let skew = millis(limits::CLOCK_SKEW);
-    let latest = now_ms.saturating_add(skew);
-    part.lines
-        .iter_mut()
-        .for_each(|line| line.at = line.at.min(latest));
+    let latest = now_ms.saturating_add(millis(limits::CLOCK_SKEW));
+    for line in &mut part.lines {
+        line.at = line.at.min(latest);
+    }
     part.error = words(&part.error);
     Ok(part)
 }
 
 /// What a worker counted, as far as it is of services that the node has tasks of.
 pub(super) fn calls(state: &State, node: NodeId, counted: &mut Vec<SeenCall>) {
-    let specs = view::tasks_of(state, node).filter_map(|task| newest(view::spec_of(state, task)?.0));
+    let tasks = view::tasks_of(state, node).filter(|task| view::spec_of(state, task).is_some());
+    let specs = tasks.filter_map(|task| view::newest_of(state, task));
     let own: BTreeSet<&str> = specs.map(|spec| &*spec.name).collect();
     counted.retain(|it| own.contains(&*it.caller) || own.contains(&*it.called));
     counted.truncate(limits::SEEN_CALLS);

@@ -10,14 +10,13 @@ use std::time::Duration;
 
 use bulkhead_proto::limits::CALLED_TASKS;
 use bulkhead_proto::wire::{
-    CalledTask, Kind, Node, PublishMode, Published, PublishedPort, PublishedService, Service, ServiceSpec,
-    Task,
+    CalledTask, Node, PublishMode, Published, PublishedPort, PublishedService, Service, ServiceSpec,
 };
-use bulkhead_raft::state::{Difference, Key, State, newest};
+use bulkhead_raft::state::{Difference, State, newest};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::calls::{address, called_task, host, is_ready, ready};
+use super::calls::{address, called_task, host, ready, serving_changed};
 
 /// Between two lists. Workers ask for news with each beat of their session.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -65,10 +64,8 @@ fn list(state: &State) -> Published {
     let publishes = |service: &&Service| newest(service).is_some_and(is_published);
     let services: Vec<&Service> = state.services().filter(publishes).collect();
     let share = (TASKS / services.len().max(1)).clamp(1, CALLED_TASKS);
-    let calls_out = state
-        .services()
-        .filter_map(newest)
-        .any(|spec| !spec.egress.is_empty());
+    let mut specs = state.services().filter_map(newest);
+    let calls_out = specs.any(|spec| !spec.egress.is_empty());
     let nodes: BTreeSet<IpAddr> = match calls_out {
         true => state.nodes().flat_map(hosts).collect(),
         false => BTreeSet::new(),
@@ -87,8 +84,7 @@ fn entries(state: &State, service: &Service, share: usize) -> impl Iterator<Item
         tasks.entry(task.spec_version).or_default().push(called);
     }
     tasks.into_iter().filter_map(|(number, tasks)| {
-        let version = service.versions.iter().find(|it| it.number == number)?;
-        let ports: Vec<PublishedPort> = everywhere(version.spec.as_ref()?).cloned().collect();
+        let ports: Vec<PublishedPort> = everywhere(service.spec(number)?).cloned().collect();
         (!ports.is_empty()).then(|| PublishedService {
             name: newest(service).map_or_else(String::new, |spec| spec.name.clone()),
             ports,
@@ -108,23 +104,9 @@ fn is_published(spec: &ServiceSpec) -> bool {
 }
 
 fn concerns(state: &State, difference: &Difference<'_>) -> bool {
-    if let Some((old, new)) = difference.of::<Task>() {
-        let service = |task: &Task| state.one::<Service>(Key::parse(Kind::Service, &task.service_id)?);
-        let changed = old.is_some_and(is_ready) != new.is_some_and(is_ready);
-        changed
-            && old
-                .or(new)
-                .and_then(service)
-                .and_then(newest)
-                .is_some_and(is_published)
-    } else if let Some((old, new)) = difference.of::<Node>() {
-        let at = |node: Option<&Node>| {
-            (
-                node.map(address),
-                node.into_iter().flat_map(hosts).collect::<Vec<_>>(),
-            )
-        };
-        at(old) != at(new)
+    if let Some((old, new)) = difference.of::<Node>() {
+        let at = |node: &Node| (address(node), hosts(node).collect::<Vec<_>>());
+        old.map(at) != new.map(at)
     } else if let Some((old, new)) = difference.of::<Service>() {
         let said = |service: Option<&Service>| {
             let spec = service.and_then(newest)?;
@@ -132,13 +114,13 @@ fn concerns(state: &State, difference: &Difference<'_>) -> bool {
         };
         said(old) != said(new)
     } else {
-        false
+        serving_changed(state, difference).is_some_and(is_published)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{DesiredState, TaskState};
+    use bulkhead_proto::wire::{DesiredState, Task, TaskState};
     use bulkhead_raft::state::{create, replace};
 
     use super::super::calls::testing::{commit, node, service, task};

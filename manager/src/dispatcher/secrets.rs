@@ -8,7 +8,7 @@ use crate::key_ring::KeyRing;
 
 /// Opens a secret, or copies a config; nothing where it is gone, or cannot be opened now.
 pub(super) fn opened(state: &State, ring: &KeyRing, id: SecretId) -> Option<AssignedSecret> {
-    if let Some(config) = state.one::<Config>(Key::new(Kind::Config, *id.as_bytes())) {
+    if let Some(config) = state.by_id::<Config>(id.as_bytes()) {
         return Some(AssignedSecret {
             id: id.to_wire(),
             name: config.name.clone(),

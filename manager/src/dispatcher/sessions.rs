@@ -13,7 +13,6 @@ use bulkhead_proto::wire::{
 use bulkhead_proto::{KeyId, NodeId, TaskId};
 use bulkhead_raft::Replica;
 use bulkhead_raft::state::{Difference, State};
-use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
@@ -22,11 +21,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::assignments::wanted;
 use super::calls;
-use super::execs::Waiting;
+use super::execs::{Waiting, holding};
 use super::intake::Allowances;
 use super::published::Publishing;
 use super::sole::{ON_ITS_WAY, SIGN};
 use crate::ca::{manager_addresses, trust};
+use crate::looks::follow;
 use crate::peers::Peers;
 
 /// Parts of a log that wait for their reader. A slow reader slows the worker's sending, nothing else.
@@ -45,7 +45,7 @@ pub struct Sessions(Arc<Inner>);
 #[derive(Default)]
 struct Inner {
     next: AtomicU64,
-    open: Mutex<BTreeMap<NodeId, Handle>>,
+    open: Mutex<BTreeMap<NodeId, Arc<Link>>>,
     logs: Mutex<BTreeMap<u64, Log>>,
     execs: Mutex<BTreeMap<u64, Waiting>>,
     allowances: Mutex<Allowances>,
@@ -54,12 +54,14 @@ struct Inner {
     publishing: Mutex<Publishing>,
 }
 
-struct Handle {
-    number: u64,
-    wake: Arc<Notify>,
+/// What a session has in common with those who reach it from outside.
+pub(super) struct Link {
+    /// Something that the worker has to hear of has changed.
+    pub(super) wake: Notify,
+    /// The worker opened another session.
+    pub(super) replaced: CancellationToken,
     aside: mpsc::Sender<Down>,
-    replaced: CancellationToken,
-    heard: Arc<Mutex<Instant>>,
+    heard: Mutex<Instant>,
 }
 
 struct Log {
@@ -80,28 +82,25 @@ impl fmt::Debug for Sessions {
 pub(super) struct Entry {
     sessions: Sessions,
     node: NodeId,
-    number: u64,
-    pub(super) wake: Arc<Notify>,
+    pub(super) link: Arc<Link>,
     pub(super) aside: mpsc::Receiver<Down>,
-    pub(super) replaced: CancellationToken,
-    heard: Arc<Mutex<Instant>>,
 }
 
 impl Entry {
     /// The worker said something.
     pub(super) fn heard(&self) {
-        *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *locked(&self.link.heard) = Instant::now();
     }
 }
 
 impl Drop for Entry {
     fn drop(&mut self) {
         let mut open = self.sessions.open();
-        if open.get(&self.node).is_some_and(|it| it.number == self.number) {
+        if open.get(&self.node).is_some_and(|it| Arc::ptr_eq(it, &self.link)) {
             open.remove(&self.node);
             drop(open);
             // Nobody will answer these any more.
-            self.sessions.logs_map().retain(|_, log| log.node != self.node);
+            locked(&self.sessions.0.logs).retain(|_, log| log.node != self.node);
         }
     }
 }
@@ -109,28 +108,21 @@ impl Drop for Entry {
 impl Sessions {
     /// Enters a worker. Its former session ends: a worker keeps one stream.
     pub(super) fn enter(&self, node: NodeId) -> Entry {
-        let number = self.number();
         let (sender, aside) = mpsc::channel(ASIDE);
-        let (wake, replaced) = (Arc::new(Notify::new()), CancellationToken::new());
-        let heard = Arc::new(Mutex::new(Instant::now()));
-        let handle = Handle {
-            number,
-            wake: wake.clone(),
+        let link = Arc::new(Link {
+            wake: Notify::new(),
+            replaced: CancellationToken::new(),
             aside: sender,
-            replaced: replaced.clone(),
-            heard: heard.clone(),
-        };
-        if let Some(former) = self.open().insert(node, handle) {
+            heard: Mutex::new(Instant::now()),
+        });
+        if let Some(former) = self.open().insert(node, link.clone()) {
             former.replaced.cancel();
         }
         Entry {
             sessions: self.clone(),
             node,
-            number,
-            wake,
+            link,
             aside,
-            replaced,
-            heard,
         }
     }
 
@@ -144,9 +136,8 @@ impl Sessions {
     pub async fn goes_on(&self, node: NodeId) -> bool {
         let begun = Instant::now();
         loop {
-            let heard = self.open().get(&node).map(|it| it.heard.clone());
+            let heard = self.open().get(&node).map(|it| *locked(&it.heard));
             let Some(heard) = heard else { return false };
-            let heard = *heard.lock().unwrap_or_else(PoisonError::into_inner);
             if heard > begun + ON_ITS_WAY {
                 return true;
             }
@@ -177,30 +168,20 @@ impl Sessions {
     /// stream number is chosen here. Dropping what is returned tells the worker that nobody reads.
     pub(crate) fn logs(&self, node: NodeId, request: LogRequest) -> Option<BoxStream<'static, LogUp>> {
         let task = TaskId::try_from(request.task_id.as_slice()).ok()?;
-        let stream = self.number();
-        let (sender, parts) = mpsc::channel(PARTS);
-        {
-            let mut logs = self.logs_map();
-            if logs.len() >= LOGS {
-                return None;
-            }
-            let parts = sender;
-            logs.insert(stream, Log { node, task, parts });
-        }
-        let reading = Reading {
-            sessions: self.clone(),
-            stream,
+        let (stream, asking) = self.begin_asking();
+        let (parts, receiver) = mpsc::channel(PARTS);
+        match locked(&self.0.logs) {
+            logs if logs.len() >= LOGS => return None,
+            mut logs => logs.insert(stream, Log { node, task, parts }),
         };
         let asked = self.tell(node, Down::Logs(LogRequest { stream, ..request }));
-        let parts = ReceiverStream::new(parts).inspect(move |_| {
-            let _until_it_is_dropped = &reading;
-        });
-        asked.then(|| parts.boxed())
+        asked.then(|| holding(ReceiverStream::new(receiver), asking))
     }
 
-    /// A number that nothing else here has.
-    pub(super) fn number(&self) -> u64 {
-        self.0.next.fetch_add(1, Ordering::Relaxed)
+    /// A number for a stream that a worker is asked to open, and what forgets the question when it is dropped.
+    pub(super) fn begin_asking(&self) -> (u64, Asking) {
+        let stream = self.0.next.fetch_add(1, Ordering::Relaxed);
+        (stream, Asking(self.clone(), stream))
     }
 
     /// Says something to a worker beside its assignments. Whether there was room, and a session at all.
@@ -212,64 +193,45 @@ impl Sessions {
 
     /// Programs beside tasks whose workers have not come for them yet.
     pub(super) fn waiting(&self) -> MutexGuard<'_, BTreeMap<u64, Waiting>> {
-        self.0.execs.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0.execs)
     }
 
     /// Of which task a worker was asked for this stream, if it was, and where its answer goes.
     pub(super) fn answered(&self, node: NodeId, stream: u64) -> Option<(TaskId, mpsc::Sender<LogUp>)> {
-        let logs = self.logs_map();
+        let logs = locked(&self.0.logs);
         let log = logs.get(&stream).filter(|it| it.node == node)?;
         Some((log.task, log.parts.clone()))
     }
 
     /// The answer is complete: the reader sees its end.
     pub(super) fn ended(&self, stream: u64) {
-        self.logs_map().remove(&stream);
+        locked(&self.0.logs).remove(&stream);
     }
 
     /// What every worker is told of the managers and their roots; nothing before there are any.
     pub(super) fn managers(&self) -> Option<Arc<Managers>> {
-        self.told().clone()
+        locked(&self.0.managers).clone()
     }
 
     /// What every worker is told of published ports.
     pub(super) fn published(&self, state: &State) -> Arc<Published> {
         let workers = self.open().len();
-        self.publishing().list(state, workers)
-    }
-
-    fn publishing(&self) -> MutexGuard<'_, Publishing> {
-        self.0.publishing.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn told(&self) -> MutexGuard<'_, Option<Arc<Managers>>> {
-        self.0.managers.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0.publishing).list(state, workers)
     }
 
     /// Wakes the sessions whose worker a commit concerns, and keeps what all are told.
     pub async fn run(self, replica: Replica, stop: CancellationToken) {
-        let mut applied = replica.applied();
-        let mut seen = State::default();
-        loop {
-            let state = replica.state();
-            self.follow(&state, &seen);
-            seen = state;
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => return,
-                changed = applied.changed() => if changed.is_err() { return },
-            }
-        }
+        follow(&replica, &stop, |state, seen| self.follow(state, seen)).await;
     }
 
     fn follow(&self, state: &State, seen: &State) {
         if state.since(seen).any(|it| tells_of_managers(&it)) {
-            *self.told() = managers(state).map(Arc::new);
+            *locked(&self.0.managers) = managers(state).map(Arc::new);
         }
         let open = self.open();
         let wake = |node: &NodeId| open.get(node).into_iter().for_each(|it| it.wake.notify_one());
         let mut called = BTreeSet::new();
-        let mut publishing = self.publishing();
+        let mut publishing = locked(&self.0.publishing);
         for difference in state.since(seen) {
             let own = concerned(&difference).into_iter();
             own.filter_map(|node| NodeId::try_from(node).ok())
@@ -282,16 +244,16 @@ impl Sessions {
 
     /// What workers may bring into the log. It outlives their sessions: who comes again has no more than before.
     pub(super) fn allowances(&self) -> MutexGuard<'_, Allowances> {
-        self.0.allowances.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0.allowances)
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<NodeId, Handle>> {
-        self.0.open.lock().unwrap_or_else(PoisonError::into_inner)
+    fn open(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<Link>>> {
+        locked(&self.0.open)
     }
+}
 
-    fn logs_map(&self) -> MutexGuard<'_, BTreeMap<u64, Log>> {
-        self.0.logs.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+fn locked<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn managers(state: &State) -> Option<Managers> {
@@ -322,25 +284,19 @@ fn concerned<'a>(difference: &Difference<'a>) -> Vec<&'a [u8]> {
         };
     }
     if let Some((_, Some(volume))) = difference.of::<Volume>() {
-        return volume
-            .removing
-            .then_some(&volume.node_id[..])
-            .into_iter()
-            .collect(); // it has to go
+        return Vec::from_iter(volume.removing.then_some(&volume.node_id[..])); // it has to go
     }
     // Another session of it may count now.
     let node = difference.of::<Node>().and_then(|(old, new)| new.or(old));
     node.map(|it| &it.id[..]).into_iter().collect()
 }
 
-/// Somebody reads a task's log.
-struct Reading {
-    sessions: Sessions,
-    stream: u64,
-}
+/// Somebody waits for the stream of this number, or reads it.
+pub(super) struct Asking(Sessions, u64);
 
-impl Drop for Reading {
+impl Drop for Asking {
     fn drop(&mut self) {
-        self.sessions.ended(self.stream); // whoever takes the worker's parts sees that nobody reads them, and ends its stream
+        self.0.waiting().remove(&self.1);
+        self.0.ended(self.1); // whoever takes the worker's parts sees that nobody reads them, and ends its stream
     }
 }

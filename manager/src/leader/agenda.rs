@@ -7,15 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bulkhead_proto::grant::OfHost;
-use bulkhead_proto::wire::{
-    Cluster, Config, Grant, Kind, Node, Secret, Service, ServiceVersion, Task, Volume,
-};
+use bulkhead_proto::wire::{Cluster, Grant, Kind, Node, Service, Task, Volume};
 use bulkhead_raft::state::{Difference, Key, State, Stored as _, newest};
 
-use crate::orchestrator::task::is_live;
 use crate::orchestrator::update::{is_under_way, policy};
 use crate::orchestrator::{self, Look, Plan};
-use crate::scheduler::{self, Board, is_waiting};
+use crate::scheduler::{self, Board, is_alike, is_waiting};
 
 /// No service is begun once a plan has so many steps; the next pass takes the rest. It bounds what a plan needs of memory, and how long
 /// nothing else runs meanwhile.
@@ -52,8 +49,10 @@ struct News {
     left: bool,
     /// A grant came or went.
     grants: bool,
-    /// Secrets and configs that others took the place of, and whether something changed for them.
-    old: (BTreeSet<Key>, bool),
+    /// Secrets and configs that others took the place of.
+    old: BTreeSet<Key>,
+    /// Something changed for those.
+    succession: bool,
 }
 
 impl Agenda {
@@ -81,15 +80,15 @@ impl Agenda {
         // Or further off than it can be: the clock was set back.
         let is_later = (now_ms + 1..=now_ms + ENDED_EVERY_MS).contains(&self.ended_at_ms);
         if std::mem::take(&mut self.news.grants) || !is_later {
-            plan = orchestrator::ended(state, now_ms);
+            plan = orchestrator::expired(state, now_ms);
             let at_last = now_ms + ENDED_EVERY_MS;
             self.ended_at_ms = plan.wake_at_ms.take().map_or(at_last, |at| at.min(at_last));
         }
         if std::mem::take(&mut self.news.left) {
-            plan.append(orchestrator::networks(state));
+            plan.append(orchestrator::unused_networks(state));
         }
-        if std::mem::take(&mut self.news.old.1) {
-            let old = self.news.old.0.iter().copied();
+        if std::mem::take(&mut self.news.succession) {
+            let old = self.news.old.iter().copied();
             plan.append(orchestrator::succession(state, old, now_ms));
         }
         let mut rest = Vec::new();
@@ -134,7 +133,7 @@ impl Agenda {
         self.news.wish = true;
         self.news.left = true;
         self.news.grants = true;
-        self.news.old.1 = true;
+        self.news.succession = true;
     }
 
     /// Whether nothing is left but to wait.
@@ -179,21 +178,18 @@ impl News {
 
     /// Services move on from a value that another one took the place of, and tasks that end leave it.
     fn note_old(&mut self, state: &State, difference: &Difference<'_>) {
-        let secret = difference
-            .of::<Secret>()
-            .and_then(|(old, new)| new.or(old)?.key());
-        let config = difference
-            .of::<Config>()
-            .and_then(|(old, new)| new.or(old)?.key());
-        if let Some(key) = secret.or(config) {
-            self.old.1 |= match orchestrator::is_old(state, key) {
-                true => self.old.0.insert(key),
-                false => self.old.0.remove(&key),
+        let object = difference.new.or(difference.old);
+        let key = object.and_then(|it| it.object.as_ref()?.key());
+        if let Some(key) = key.filter(|key| matches!(key.kind(), Kind::Secret | Kind::Config)) {
+            self.succession |= match orchestrator::is_old(state, key) {
+                true => self.old.insert(key),
+                false => self.old.remove(&key),
             };
-        } else if !self.old.0.is_empty() {
+        } else if !self.old.is_empty() {
             let task = difference.of::<Task>();
-            let ended = task.is_some_and(|(old, new)| old.is_some_and(is_live) && !new.is_some_and(is_live));
-            self.old.1 |= ended || difference.of::<Service>().is_some();
+            let ended = task
+                .is_some_and(|(old, new)| old.is_some_and(Task::is_live) && !new.is_some_and(Task::is_live));
+            self.succession |= ended || difference.of::<Service>().is_some();
         }
     }
 
@@ -201,6 +197,10 @@ impl News {
         let services = services.into_iter();
         self.services
             .extend(services.map(|service| (service, Look::all())));
+    }
+
+    fn look_at_those(&mut self, state: &State, is_meant: impl Fn(&&Service) -> bool) {
+        self.look_at_all(state.services().filter(is_meant).filter_map(|it| it.key()));
     }
 
     fn note<'a>(&mut self, state: &State, difference: &Difference<'a>) {
@@ -211,16 +211,12 @@ impl News {
                 self.look_at(state, task);
             }
             self.wish |= new.is_some_and(is_waiting) && !old.is_some_and(is_waiting);
-            self.room |= old.is_some_and(is_live) && !new.is_some_and(is_live);
+            self.room |= old.is_some_and(Task::is_live) && !new.is_some_and(Task::is_live);
         } else if let Some((old, new)) = difference.of::<Node>() {
             if !old.zip(new).is_some_and(|(old, new)| is_alike(old, new)) {
-                let key = old.or(new).and_then(|node| node.key());
-                let tasks = key.into_iter().flat_map(|key| state.users::<Task>(key));
+                let tasks = old.or(new).into_iter().flat_map(|node| state.users_of(node));
                 tasks.for_each(|task| self.look_at(state, task));
-                let global = state
-                    .services()
-                    .filter(|it| newest(it).is_some_and(|spec| spec.global));
-                self.look_at_all(global.filter_map(|it| it.key()));
+                self.look_at_those(state, |it| newest(it).is_some_and(|spec| spec.global));
                 self.room = true;
             }
         } else if let Some((old, new)) = difference.of::<Service>() {
@@ -232,13 +228,15 @@ impl News {
             self.room = true;
         } else if difference.of::<Grant>().is_some() {
             // Tasks of an older spec may still have one that the newest does not name.
-            let specs = |it: &&Service| it.versions.iter().any(has_of_host);
-            self.look_at_all(state.services().filter(specs).filter_map(|it| it.key()));
+            self.look_at_those(state, |service| {
+                let mut specs = service.versions.iter().flat_map(|it| &it.spec);
+                specs.any(|spec| OfHost::of(spec).next().is_some())
+            });
             (self.grants, self.room) = (true, true);
         } else if let Some((old, new)) = difference.of::<Cluster>() {
             let history = |it: &Cluster| it.settings.as_ref().map(|it| it.task_history);
             if old.map(history) != new.map(history) {
-                self.look_at_all(state.services().filter_map(|it| it.key()));
+                self.look_at_those(state, |_| true);
             }
         }
     }
@@ -247,29 +245,18 @@ impl News {
 /// Whether a change of a task is only its way to running, which asks for no decision unless its service is being updated, or another task may wait
 /// for this one.
 fn is_quiet(state: &State, old: &Task, new: &Task) -> bool {
-    let service = Key::parse(Kind::Service, &new.service_id).and_then(|key| state.one::<Service>(key));
+    let service = state.by_id::<Service>(&new.service_id);
     let starts_first = |it: &Service| newest(it).is_some_and(|spec| policy(it, spec).start_first);
     let follows = new.attempt > 1 && service.is_some_and(starts_first);
     let is_same = (old.desired, &old.leaves) == (new.desired, &new.leaves);
-    is_live(old) && is_live(new) && is_same && !follows && !service.is_some_and(is_under_way)
-}
-
-fn has_of_host(version: &ServiceVersion) -> bool {
-    let mut specs = version.spec.iter();
-    specs.any(|spec| OfHost::of(spec).next().is_some())
-}
-
-/// Whether a node is the same to its tasks, and to those that may come. Most changes of its record are about its keys. What a filter of the scheduler
-/// looks at belongs here, too: otherwise nobody looks again at tasks that wait when it changes.
-fn is_alike(old: &Node, new: &Node) -> bool {
-    (old.role, old.status, old.availability) == (new.role, new.status, new.availability)
-        && (&old.labels, &old.description) == (&new.labels, &new.description)
+    old.is_live() && new.is_live() && is_same && !follows && !service.is_some_and(is_under_way)
 }
 
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{
-        Availability, Change, Image, ServiceSpec, TaskState, TaskStatus, UpdateState, UpdateStatus,
+        Availability, Change, Image, Secret, ServiceSpec, ServiceVersion, TaskState, TaskStatus, UpdateState,
+        UpdateStatus,
     };
     use bulkhead_raft::state::{create, delete, replace};
 

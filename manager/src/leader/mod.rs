@@ -10,14 +10,14 @@ mod signs;
 mod upkeep;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bulkhead_identity::seam::blocking;
 use bulkhead_proto::wire::{NodeStatus, RejectionCode, Role};
 use bulkhead_proto::{NodeId, limits};
-use futures::future::ready;
-use futures::{StreamExt as _, stream};
+use bulkhead_raft::state::State;
+use futures::StreamExt as _;
+use futures::stream::FuturesOrdered;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -49,17 +49,17 @@ pub async fn run(context: Arc<Context>, stop: CancellationToken) {
     loop {
         let leading = leadership.borrow_and_update().leading;
         let lead = async {
-            match leading {
-                Some(term) => {
-                    tracing::info!(raft.term = term, "planning as leader");
-                    Leader {
-                        context: &context,
-                        term,
-                    }
-                    .run()
-                    .await;
-                }
-                None => std::future::pending().await,
+            let Some(term) = leading else {
+                return std::future::pending().await;
+            };
+            tracing::info!(raft.term = term, "planning as leader");
+            let context = &*context;
+            let leader = Leader { context, term };
+            // Workers are judged beside the passes, so that a large one holds up no verdict. This ends only if the replica does.
+            tokio::select! {
+                biased; // a simulation is to go the same way each time
+                () = leader.keep_judging() => {}
+                () = leader.keep_planning() => {}
             }
         };
         tokio::select! {
@@ -81,26 +81,38 @@ struct Leader<'a> {
 struct Again;
 
 impl Leader<'_> {
-    /// Ends only if the replica does. Workers are judged beside the passes, so that a large one holds up no verdict.
-    async fn run(&self) {
-        tokio::select! {
-            biased; // a simulation is to go the same way each time
-            () = self.keep_judging() => {}
-            () = self.keep_planning() => {}
-        }
-    }
-
+    /// Writes which workers are ready or down.
     async fn keep_judging(&self) {
+        let context = self.context;
         // Streams end so long after a manager went stale: a longer silence means that no worker has a session.
-        let served = self.context.fresh.silence() <= limits::STREAM_GRACE;
-        let mut liveness =
-            Liveness::of_new_leader(self.ready_workers(), self.context.clock.monotonic(), served);
-        let mut frozen = false;
+        let served = context.fresh.silence() <= limits::STREAM_GRACE;
+        let ready = ready_workers(&context.replica.state());
+        let mut liveness = Liveness::of_new_leader(ready, context.clock.monotonic(), served);
+        let mut was_frozen = false;
         let mut judge = interval(JUDGE_EVERY);
         judge.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             judge.tick().await;
-            self.judge(&mut liveness, &mut frozen).await;
+            let now = context.clock.monotonic();
+            context.signs.feed(&mut liveness, now);
+            let (alive, state) = (context.signs.alive(now), context.replica.state());
+            liveness.retain(|node| {
+                // A manager that was a standby is judged by Raft.
+                let judged = state.node(node).filter(|it| it.role() != Role::Manager);
+                judged.is_some_and(|it| it.status() != NodeStatus::Down || alive.contains(&node))
+            });
+            let verdict = liveness.verdict(now);
+            if let (Verdict::Frozen { silent, .. }, false) = (&verdict, was_frozen) {
+                tracing::warn!(
+                    ?silent,
+                    "many workers fell silent together; none of them counts as down until most are heard again"
+                );
+            }
+            was_frozen = matches!(verdict, Verdict::Frozen { .. });
+            let plan = orchestrator::node_status(&state, &alive, &verdict, context.now_ms());
+            drop(state);
+            // What was not committed is found again at the next tick.
+            let _again = self.propose(plan).await;
         }
     }
 
@@ -135,17 +147,6 @@ impl Leader<'_> {
         }
     }
 
-    fn ready_workers(&self) -> Vec<NodeId> {
-        let state = self.context.replica.state();
-        let ready = state
-            .nodes()
-            .filter(|node| matches!(node.role(), Role::Worker | Role::Standby))
-            .filter(|node| node.status() == NodeStatus::Ready);
-        ready
-            .filter_map(|node| NodeId::try_from(&node.id[..]).ok())
-            .collect()
-    }
-
     /// Everything but liveness: first what tasks there should be, then where they run.
     async fn pass(&self, agenda: &mut Agenda) -> Result<(), Again> {
         agenda.follow(&self.context.replica.state());
@@ -158,97 +159,53 @@ impl Leader<'_> {
     /// Commits a plan, some transactions at a time. Each step holds by itself, so that it does no harm where one before it is refused;
     /// then no more are begun, since most of them would be refused as well.
     async fn propose(&self, plan: Plan) -> Result<(), Again> {
-        let refused = AtomicBool::new(false);
-        let proposed = stream::iter(pack(plan.steps))
-            .take_while(|_| ready(!refused.load(Ordering::Relaxed)))
-            .map(|step| self.commit(step));
-        let under_way = proposed.buffered(UNDER_WAY);
-        under_way
-            .for_each(|done| {
-                refused.fetch_or(done.is_err(), Ordering::Relaxed);
-                ready(())
-            })
-            .await;
-        match refused.into_inner() {
-            true => Err(Again),
-            false => Ok(()),
+        let (mut steps, mut under_way) = (pack(plan.steps).into_iter(), FuturesOrdered::new());
+        let mut outcome = Ok(());
+        loop {
+            if outcome.is_ok() {
+                let next = steps.by_ref().take(UNDER_WAY - under_way.len());
+                under_way.extend(next.map(|step| self.commit(step)));
+            }
+            match under_way.next().await {
+                Some(committed) => outcome = outcome.and(committed),
+                None => return outcome,
+            }
         }
     }
 
     async fn commit(&self, step: Step) -> Result<(), Again> {
         let changes = step.changes.len();
-        match self.context.proposer.controller(self.term, step).await {
-            Ok(outcome) => {
-                self.context.replica.wait_applied(outcome.index).await;
-                if let Some(rejection) = outcome.rejection {
-                    refused(&rejection.detail, rejection.code());
-                    return Err(Again);
-                }
-                tracing::debug!(changes, index = outcome.index, "plan committed");
-                Ok(())
+        let proposed = self.context.proposer.controller(self.term, step).await;
+        let outcome = proposed.map_err(|error| {
+            if matches!(error, ProposeError::Full | ProposeError::TooLarge { .. }) {
+                tracing::warn!(%error, "a plan could not be proposed; it is tried again");
+            } else {
+                tracing::debug!(%error, "a plan could not be proposed; it is tried again");
             }
-            Err(error) => {
-                not_proposed(&error);
-                Err(Again)
-            }
-        }
-    }
-
-    /// Writes which workers are ready or down.
-    async fn judge(&self, liveness: &mut Liveness, frozen: &mut bool) {
-        let now = self.context.clock.monotonic();
-        self.context.signs.feed(liveness, now);
-        let alive = self.context.signs.alive(now);
-        let plan = {
-            let state = self.context.replica.state();
-            liveness.retain(|node| {
-                let record = state.node(node);
-                // A manager that was a standby is judged by Raft.
-                let judged = record.is_some_and(|it| it.role() != Role::Manager);
-                let down = record.is_some_and(|it| it.status() == NodeStatus::Down);
-                judged && (!down || alive.contains(&node))
-            });
-            let verdict = liveness.verdict(now);
-            note_freeze(&verdict, frozen);
-            orchestrator::node_status(&state, &alive, &verdict, self.context.now_ms())
+            Again
+        })?;
+        self.context.replica.wait_applied(outcome.index).await;
+        let Some(rejection) = outcome.rejection else {
+            tracing::debug!(changes, index = outcome.index, "plan committed");
+            return Ok(());
         };
-        // What was not committed is found again at the next tick.
-        let _again = self.propose(plan).await;
+        match rejection.code() {
+            // The state moved on between plan and commit, which is what preconditions are for.
+            RejectionCode::Stale | RejectionCode::Exists | RejectionCode::NotFound | RejectionCode::Term => {
+                tracing::debug!(detail = rejection.detail, "a plan was out of date");
+            }
+            code => tracing::warn!(detail = rejection.detail, ?code, "a plan was refused"),
+        }
+        Err(Again)
     }
 }
 
-fn note_freeze(verdict: &Verdict, frozen: &mut bool) {
-    let was_frozen = *frozen;
-    *frozen = matches!(verdict, Verdict::Frozen { .. });
-    if let Verdict::Frozen { silent, .. } = verdict
-        && !was_frozen
-    {
-        tracing::warn!(
-            ?silent,
-            "many workers fell silent together; none of them counts as down until most are heard again"
-        );
-    }
-}
-
-fn refused(detail: &str, code: RejectionCode) {
-    match code {
-        // The state moved on between plan and commit, which is what preconditions are for.
-        RejectionCode::Stale | RejectionCode::Exists | RejectionCode::NotFound | RejectionCode::Term => {
-            tracing::debug!(detail, "a plan was out of date");
-        }
-        other => tracing::warn!(detail, code = ?other, "a plan was refused"),
-    }
-}
-
-fn not_proposed(error: &ProposeError) {
-    match error {
-        ProposeError::Full | ProposeError::TooLarge { .. } => {
-            tracing::warn!(%error, "a plan could not be proposed; it is tried again")
-        }
-        ProposeError::NoLeader | ProposeError::TermOver | ProposeError::Busy | ProposeError::Unknown => {
-            tracing::debug!(%error, "a plan could not be proposed; it is tried again");
-        }
-    }
+fn ready_workers(state: &State) -> Vec<NodeId> {
+    let judged = state
+        .nodes()
+        .filter(|it| matches!(it.role(), Role::Worker | Role::Standby));
+    let ready = judged.filter(|it| it.status() == NodeStatus::Ready);
+    ready.filter_map(|it| it.id[..].try_into().ok()).collect()
 }
 
 #[cfg(test)]

@@ -37,10 +37,8 @@ impl Signs {
 
     /// Another manager's whole report: how long ago it heard from each worker whose stream it serves.
     pub fn reported(&self, member: u64, ages: impl IntoIterator<Item = (NodeId, Duration)>, now: Duration) {
-        let heard = ages
-            .into_iter()
-            .map(|(node, age)| (node, now.saturating_sub(age)))
-            .collect();
+        let ages = ages.into_iter();
+        let heard = ages.map(|(node, age)| (node, now.saturating_sub(age))).collect();
         self.inner().reports.insert(member, Report { at: now, heard });
     }
 

@@ -1,7 +1,7 @@
 //! Which running tasks may no longer stay where they are.
 
-use bulkhead_proto::wire::{Availability, DesiredState, Kind, Node, Service, Task};
-use bulkhead_raft::state::{Key, State};
+use bulkhead_proto::wire::{Availability, DesiredState, Node, Service, Task};
+use bulkhead_raft::state::State;
 
 use crate::scheduler::Request;
 
@@ -18,33 +18,25 @@ pub(super) enum Leaves {
 
 /// What the specs of a service ask of a node, each read once for all of its tasks.
 #[derive(Debug)]
-pub(super) struct Rules<'a>(Vec<(u64, Option<Request<'a>>)>);
+pub(super) struct Rules<'a>(Vec<(u64, Request<'a>)>);
 
 impl<'a> Rules<'a> {
     /// Of every spec that the service has.
     pub(super) fn of(state: &State, service: &'a Service) -> Self {
-        let versions = service.versions.iter();
-        let rules = versions.map(|version| {
-            let spec = version.spec.as_ref();
-            (
-                version.number,
-                spec.and_then(|spec| Request::new(state, &service.id, spec)),
-            )
+        let rules = service.versions.iter().filter_map(|version| {
+            let request = Request::new(state, &service.id, version.spec.as_ref()?)?;
+            Some((version.number, request))
         });
         Self(rules.collect())
     }
 
     /// It leaves a node that is drained, at once one that its constraints no longer allow, or that may not give it what it has of the host.
     pub(super) fn leaves(&self, state: &State, task: &Task) -> Leaves {
-        let key = Key::parse(Kind::Node, &task.node_id);
-        let Some(node) = key.and_then(|key| state.one::<Node>(key)) else {
+        let Some(node) = state.by_id::<Node>(&task.node_id) else {
             return Leaves::No;
         };
         let rule = self.0.iter().find(|(number, _)| *number == task.spec_version);
-        let allowed = rule
-            .and_then(|(_, rule)| rule.as_ref())
-            .is_none_or(|it| it.allows(node));
-        match allowed {
+        match rule.is_none_or(|(_, rule)| rule.allows(node)) {
             false => Leaves::Now,
             // Who was asked to end is on the way.
             true if task.desired() >= DesiredState::Shutdown => Leaves::No,

@@ -6,7 +6,7 @@ use bulkhead_identity::seam::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::{self, newest, with_tasks_of};
 use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};
-use bulkhead_raft::state::State;
+use bulkhead_raft::state::{State, replace, unchanged};
 
 use super::Look;
 use super::enforcer::{Leaves, Rules};
@@ -14,7 +14,7 @@ use super::plan::{Plan, Step};
 use super::restart::{self, Next};
 use super::schedule::Due;
 use super::wanted::{Wanted, waits_until};
-use super::{task, update};
+use super::{revision, task, update};
 use crate::scheduler::Board;
 use crate::view::taken_port;
 
@@ -30,9 +30,9 @@ const SLOTS_PER_PASS: usize = 4_096;
 const GONE_PER_PASS: usize = 500;
 
 /// The tasks that a look is at. While a service is updated or removed, what becomes of one slot follows from all of them.
-pub(super) fn slots<'a>(board: &'a Board, service: &wire::Service, look: &mut Look) -> Slots<'a> {
+fn slots<'a>(board: &'a Board, service: &wire::Service, look: &mut Look) -> Slots<'a> {
     let updating = update::is_under_way(service);
-    let asked = service.versions.last().and_then(|it| it.spec.as_ref());
+    let asked = newest(service);
     if service.removing || updating || asked.is_some_and(|spec| spec.global) {
         *look = Look::all();
     }
@@ -47,21 +47,32 @@ pub(super) fn slots<'a>(board: &'a Board, service: &wire::Service, look: &mut Lo
     slots
 }
 
-/// Fills, replaces, empties and cleans the slots of a service that a look is at.
-pub(super) fn plan(
-    state: &State,
-    service: &wire::Service,
-    slots: &Slots<'_>,
-    look: &mut Look,
-    now_ms: i64,
-) -> Plan {
+/// What is to become of one service and its tasks, but for where they run, as of `now_ms` (milliseconds since 1970): it fills, replaces, empties and
+/// cleans the slots that `look` is at. Afterwards `look` is what this plan had no room for.
+pub(crate) fn plan(board: &Board, service: &wire::Service, look: &mut Look, now_ms: i64) -> Plan {
+    let (state, slots) = (board.state(), slots(board, service, look));
+    let tasks = slots.values().flatten();
+    let mut plan: Plan = tasks.filter_map(|task| lost(state, task, now_ms)).collect();
     match Pass::new(state, service, now_ms) {
-        Some(pass) => pass.run(slots, look),
-        None => {
-            *look = Look::default(); // it never had a spec
-            Plan::default()
-        }
+        Some(pass) => plan.append(pass.run(&slots, look)),
+        None => *look = Look::default(), // it never had a spec
     }
+    plan
+}
+
+/// Calls a live task lost whose node is down: its slot is filled elsewhere then.
+fn lost(state: &State, task: &wire::Task, now_ms: i64) -> Option<Step> {
+    let node = task
+        .is_live()
+        .then(|| state.by_id::<wire::Node>(&task.node_id))??;
+    (node.status() == wire::NodeStatus::Down).then(|| {
+        let why = format!("node {} is down: {}", node.name, node.status_reason);
+        Step {
+            // A node that came back meanwhile has lost nothing.
+            preconditions: vec![unchanged(node)],
+            changes: vec![replace(task::lost(task, &why, now_ms))],
+        }
+    })
 }
 
 /// One pass over one service.
@@ -103,7 +114,7 @@ impl<'a> Pass<'a> {
     fn run(&self, slots: &Slots<'_>, look: &mut Look) -> Plan {
         let mut plan = Plan::default();
         if self.service.removing && slots.is_empty() {
-            plan.steps.push(self.end());
+            plan.steps.push(Step::deleting(self.service));
             *look = Look::default();
             return plan;
         }
@@ -122,13 +133,7 @@ impl<'a> Pass<'a> {
         let update = match &due {
             _ if self.service.removing => update::Update::default(),
             Some(due) => update::at_times(self.service, due, slots, self.now_ms),
-            None => update::plan(
-                self.service,
-                (self.number, self.spec),
-                &wanted,
-                slots,
-                self.now_ms,
-            ),
+            None => update::plan(self.service, self.number, self.spec, &wanted, slots, self.now_ms),
         };
         let wakes = [update.wake_at_ms, self.takes_over_at(slots)];
         wakes.into_iter().flatten().for_each(|at| plan.wake_at(at));
@@ -157,7 +162,7 @@ impl<'a> Pass<'a> {
         };
         let moves_on = back.is_some(); // what is planned for this spec has no sense any more
         plan.steps
-            .extend(self.record(kept, &gone, status, (replicas, back)));
+            .extend(self.record(kept, &gone, status, replicas, back));
         if moves_on {
             return plan;
         }
@@ -171,12 +176,6 @@ impl<'a> Pass<'a> {
             });
         }
         plan
-    }
-
-    fn end(&self) -> Step {
-        let mut step = self.step();
-        step.delete(self.service);
-        step
     }
 
     /// The spec that brings back the tasks of before, unless one of its ports is another service's by now.
@@ -200,20 +199,17 @@ impl<'a> Pass<'a> {
 
     /// The first attempt of a slot that has none.
     fn fill(&self, slot: u32) -> Step {
-        let attempt = self.service.attempt_floor + 1;
         let mut step = self.step();
-        step.create(wire::Task {
-            id: task::id(&self.service.id, slot, attempt),
-            slot,
-            attempt,
-            ..self.task(self.number)
-        });
+        step.create(self.task(slot, self.service.attempt_floor + 1, self.number));
         step
     }
 
-    /// What a new task of this spec has in common with every other.
-    fn task(&self, spec_version: u64) -> wire::Task {
+    /// A new task.
+    fn task(&self, slot: u32, attempt: u32, spec_version: u64) -> wire::Task {
         wire::Task {
+            id: task::id(&self.service.id, slot, attempt),
+            slot,
+            attempt,
             service_id: self.service.id.clone(),
             spec_version,
             desired: DesiredState::Running.into(),
@@ -235,7 +231,7 @@ impl<'a> Pass<'a> {
                 step.replace(task::wanted(task, DesiredState::Remove, self.now_ms));
             }
         }
-        (!step.changes.is_empty()).then_some(step)
+        step.if_any()
     }
 
     /// The slot is wanted: its newest task stays, ends, or gets a successor; its history stays short.
@@ -257,17 +253,15 @@ impl<'a> Pass<'a> {
             }
         }
         if !before.is_empty() {
-            self.keep_beside(tasks, &before, renew, &mut step);
-        } else if !task::is_live(head) {
+            self.keep_beside(head, tasks, &before, renew, &mut step);
+        } else if !head.is_live() {
             let stood = older.iter().rev().copied().find(|old| outlived(old, head));
             // What never took over is not to follow the one that did the work.
             let like = stood.filter(|_| self.is_paused() && !renew && update::has_failed(head, self.spec));
             self.succeed_ended(head, like.unwrap_or(head), renew, &mut step);
-        } else if moves && task::state(head) == TaskState::Running && starts_first(self.spec, &self.policy) {
-            step.create(match renew {
-                true => self.next(head, self.number),
-                false => self.next(head, head.spec_version),
-            });
+        } else if moves && head.state() == TaskState::Running && starts_first(self.spec, &self.policy) {
+            let number = if renew { self.number } else { head.spec_version };
+            step.create(self.next(head, number));
         } else if renew && task::is_over(head) {
             // No node had it when it was read; the scheduler may have been quicker.
             step.unless_changed(*head);
@@ -276,14 +270,18 @@ impl<'a> Pass<'a> {
         } else if renew || leaves != Leaves::No {
             self.end_task(head, &mut step);
         }
-        (!step.changes.is_empty()).then_some(step)
+        step.if_any()
     }
 
     /// A slot whose newest task started beside those that it replaces.
-    fn keep_beside(&self, tasks: &[&wire::Task], before: &[&wire::Task], renew: bool, step: &mut Step) {
-        let Some(head) = tasks.last().copied() else {
-            return;
-        };
+    fn keep_beside(
+        &self,
+        head: &wire::Task,
+        tasks: &[&wire::Task],
+        before: &[&wire::Task],
+        renew: bool,
+        step: &mut Step,
+    ) {
         let stands = before.iter().any(|old| old.desired() < DesiredState::Shutdown);
         let starts_first = starts_first(self.spec, &self.policy);
         // One that only moves is started again as any other.
@@ -291,9 +289,9 @@ impl<'a> Pass<'a> {
         let failed = update::has_failed(head, self.spec) && !renew && is_update;
         let is_ready = self.is_ready_at(head).is_some_and(|at| at <= self.now_ms);
         let mut ends = is_ready && !renew;
-        if task::is_live(head) {
+        if head.is_live() {
             // One that alone does the work by now goes on until those before it have ended, and gets its successor beside it then.
-            let works = starts_first && !stands && task::state(head) == TaskState::Running;
+            let works = starts_first && !stands && head.state() == TaskState::Running;
             let leaves = self.rules.leaves(self.state, head);
             if ((renew || leaves == Leaves::Soon) && !works) || leaves == Leaves::Now {
                 self.end_task(head, step);
@@ -319,7 +317,7 @@ impl<'a> Pass<'a> {
     }
 
     fn is_paused(&self) -> bool {
-        self.service.update.as_ref().map(wire::UpdateStatus::state) == Some(UpdateState::Paused)
+        self.service.update_state() == UpdateState::Paused
     }
 
     fn end_task(&self, task: &wire::Task, step: &mut Step) {
@@ -330,8 +328,7 @@ impl<'a> Pass<'a> {
 
     /// When a task that runs has stayed up for long enough to take over.
     fn is_ready_at(&self, head: &wire::Task) -> Option<i64> {
-        let runs = task::state(head) == TaskState::Running && head.desired() == DesiredState::Running;
-        runs.then(|| update::stays_up_at(head, &self.policy))
+        head.is_serving().then(|| update::stays_up_at(head, &self.policy))
     }
 
     /// When the next task takes over from one that runs beside it, or that one waits no longer.
@@ -352,42 +349,33 @@ impl<'a> Pass<'a> {
 
     /// What follows an ended task, which `like` decides.
     fn succeed_ended(&self, head: &wire::Task, like: &wire::Task, renew: bool, step: &mut Step) {
-        let next = if renew || head.desired() == DesiredState::Remove {
-            self.next(head, self.number)
-        } else {
+        let mut next = self.next(head, self.number);
+        if !renew && head.desired() != DesiredState::Remove {
             // Only the updater moves a slot to another spec, unless the old one is gone.
-            let mut known = self.service.versions.iter();
-            let number = match known.any(|version| version.number == like.spec_version) {
-                true => like.spec_version,
-                false => self.number,
-            };
-            let next = self.next(head, number);
+            if self
+                .service
+                .versions
+                .iter()
+                .any(|it| it.number == like.spec_version)
+            {
+                next.spec_version = like.spec_version;
+            }
             match restart::next(like, self.spec) {
-                Next::Refill => wire::Task {
-                    restarts: like.restarts,
-                    ..next
-                },
-                Next::Restart { delay_ms, restarts } => wire::Task {
-                    start_after: self.now_ms.saturating_add(delay_ms),
-                    restarts,
-                    ..next
-                },
+                Next::Refill => next.restarts = like.restarts,
+                Next::Restart { delay_ms, restarts } => {
+                    next.start_after = self.now_ms.saturating_add(delay_ms);
+                    next.restarts = restarts;
+                }
                 Next::Nothing => return,
             }
-        };
+        }
         self.end_task(head, step);
         step.create(next);
     }
 
     /// The attempt after this one.
     fn next(&self, head: &wire::Task, spec_version: u64) -> wire::Task {
-        let attempt = head.attempt + 1;
-        wire::Task {
-            id: task::id(&head.service_id, head.slot, attempt),
-            slot: head.slot,
-            attempt,
-            ..self.task(spec_version)
-        }
+        self.task(head.slot, head.attempt + 1, spec_version)
     }
 
     /// What changes in the service itself, together with the slots that vanish by it. Which specs are kept is known after a look at all
@@ -397,7 +385,8 @@ impl<'a> Pass<'a> {
         kept: Option<BTreeSet<u64>>,
         gone: &Gone<'_>,
         status: Option<wire::UpdateStatus>,
-        (replicas, back): (Option<u32>, Option<wire::ServiceSpec>),
+        replicas: Option<u32>,
+        back: Option<wire::ServiceSpec>,
     ) -> Option<Step> {
         // An attempt is never used twice, since its id is what a worker remembers.
         let used = gone.values().map(|task| task.attempt).max().unwrap_or(0);
@@ -409,7 +398,7 @@ impl<'a> Pass<'a> {
         }
         let mut step = self.step();
         for task in gone.values() {
-            if task::is_live(task) {
+            if task.is_live() {
                 step.unless_changed(*task); // no node had it when it was read
             }
             step.delete(*task);
@@ -417,20 +406,13 @@ impl<'a> Pass<'a> {
         let mut service = self.service.clone();
         service.versions.retain(is_kept);
         service.attempt_floor = floor;
-        if let Some((spec, replicas)) = service
-            .versions
-            .last_mut()
-            .and_then(|it| it.spec.as_mut())
-            .zip(replicas)
-        {
+        let newest = service.versions.last_mut().and_then(|it| it.spec.as_mut());
+        if let Some((spec, replicas)) = newest.zip(replicas) {
             spec.replicas = replicas;
         }
         service.update = status.or(service.update);
-        service.versions.extend(back.map(|spec| wire::ServiceVersion {
-            number: self.number + 1,
-            spec: Some(spec),
-            created_at: self.now_ms,
-        }));
+        let back = back.map(|spec| revision::version(self.number + 1, spec, self.now_ms));
+        service.versions.extend(back);
         step.replace(service);
         Some(step)
     }
@@ -467,10 +449,8 @@ pub(crate) fn goes_on_elsewhere(spec: &wire::ServiceSpec) -> bool {
 /// Whether a new task may run beside the one that it replaces. Two programs that write to one volume would damage it, and where the number on a
 /// node is bounded, there may be no room for both.
 fn starts_first(spec: &wire::ServiceSpec, policy: &wire::UpdatePolicy) -> bool {
-    let writes = spec
-        .volumes
-        .iter()
-        .any(|it| !it.source.is_empty() && !it.read_only);
+    let mut volumes = spec.volumes.iter();
+    let writes = volumes.any(|it| !it.source.is_empty() && !it.read_only);
     policy.start_first && !writes && !spec.global && spec.most_per_node == 0
 }
 
@@ -494,8 +474,8 @@ fn used_up<'t, 'a: 't>(surplus: impl Iterator<Item = &'t Vec<&'a wire::Task>>, k
 fn kept_versions(service: &wire::Service, newest: u64, slots: &Slots<'_>) -> BTreeSet<u64> {
     let known: BTreeSet<u64> = service.versions.iter().map(|version| version.number).collect();
     let heads = slots.values().filter_map(|tasks| tasks.last());
-    let heads = heads.filter(|task| task::is_live(task) || task.desired() < DesiredState::Remove);
-    let live = slots.values().flatten().filter(|task| task::is_live(task));
+    let heads = heads.filter(|task| task.is_live() || task.desired() < DesiredState::Remove);
+    let live = slots.values().flatten().filter(|task| task.is_live());
     let mut kept: BTreeSet<u64> = heads.chain(live).map(|task| task.spec_version).collect();
     kept.insert(newest);
     kept.extend(object::before(service).map(|it| it.number));

@@ -7,8 +7,6 @@ use bulkhead_identity::seam::millis;
 use bulkhead_proto::wire::{self, DesiredState, TaskState};
 use bulkhead_proto::{limits, restart};
 
-use super::task;
-
 /// No restart comes sooner, so that a program which ends at once does not fill the log.
 const SHORTEST_DELAY_MS: i64 = 100;
 
@@ -23,31 +21,21 @@ pub(super) enum Next {
     Nothing,
 }
 
-/// What follows this task, which is [over](task::is_over).
+/// What follows this task, which is [over](super::task::is_over).
 pub(super) fn next(ended: &wire::Task, spec: &wire::ServiceSpec) -> Next {
-    let state = task::state(ended);
+    let state = ended.state();
     let policy = spec.restart.unwrap_or_default();
     // The worker says of no other task that it shut down than one that it was asked to stop.
     let by_cluster = state == TaskState::Shutdown && ended.desired() >= DesiredState::Shutdown;
-    match state {
-        TaskState::Lost | TaskState::Shutdown if policy.once && (by_cluster || state == TaskState::Lost) => {
-            return Next::Nothing;
-        }
-        TaskState::Lost => return Next::Refill,
-        TaskState::Shutdown if by_cluster => return Next::Refill,
-        TaskState::Complete | TaskState::Failed | TaskState::Rejected | TaskState::Shutdown => {}
-        // Never placed: it has not ended by itself.
-        TaskState::Unspecified
-        | TaskState::Pending
-        | TaskState::Assigned
-        | TaskState::Preparing
-        | TaskState::Starting
-        | TaskState::Running => return Next::Refill,
+    if by_cluster || state == TaskState::Lost {
+        return if policy.once { Next::Nothing } else { Next::Refill };
     }
-    let restarts = if started_well(ended, policy.window_ms) {
-        0
-    } else {
-        ended.restarts
+    if ended.is_live() {
+        return Next::Refill; // never placed: it has not ended by itself
+    }
+    let restarts = match started_well(ended, policy.window_ms) {
+        true => 0,
+        false => ended.restarts,
     };
     if !restart::follows(state, restarts, &policy) {
         return Next::Nothing;

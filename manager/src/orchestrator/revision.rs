@@ -51,7 +51,7 @@ pub fn revise(
         return Err(ReviseError::Removing);
     }
     let mut service = service.clone();
-    let paused = service.update.as_ref().map(wire::UpdateStatus::state) == Some(UpdateState::Paused);
+    let paused = service.update_state() == UpdateState::Paused;
     let number = match service.versions.last_mut() {
         Some(newest) => {
             let old = newest.spec.take().unwrap_or_default();
@@ -94,7 +94,7 @@ pub fn remove(service: &wire::Service) -> wire::Service {
     }
 }
 
-fn version(number: u64, spec: wire::ServiceSpec, created_at: i64) -> wire::ServiceVersion {
+pub(super) fn version(number: u64, spec: wire::ServiceSpec, created_at: i64) -> wire::ServiceVersion {
     wire::ServiceVersion {
         number,
         spec: Some(spec),

@@ -25,13 +25,10 @@ pub(crate) fn parse(text: &str) -> Result<Times, String> {
     let mut options = ParseOptions::default();
     options.fallback_timezone_option = FallbackTimezoneOption::UTC;
     let crontab = cronexpr::parse_crontab_with(text, options).map_err(|error| error.to_string())?;
-    let of_each_hour = text
-        .split_whitespace()
-        .nth(1)
-        .is_some_and(|hour| hour.starts_with('*'));
+    let hour = text.split_whitespace().nth(1);
     Ok(Times {
         crontab,
-        of_each_hour,
+        of_each_hour: hour.is_some_and(|hour| hour.starts_with('*')),
     })
 }
 

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 
 use bulkhead_proto::object::{before, newest};
 use bulkhead_proto::wire::{Config, Kind, Secret, Service, ServiceSpec, Task};
-use bulkhead_raft::state::{Key, State, Stored as _};
+use bulkhead_raft::state::{Key, State};
 
 use super::plan::{Plan, Step};
-use super::{revision, task, update};
+use super::{revision, update};
 
 /// An older value and what follows it.
 #[derive(Debug, Clone, Copy)]
@@ -48,32 +48,23 @@ pub(crate) fn is_old(state: &State, key: Key) -> bool {
 
 /// What becomes of these older values, and of the services that use them.
 pub(crate) fn plan(state: &State, old: impl IntoIterator<Item = Key>, now_ms: i64) -> Plan {
-    let steps = old.into_iter().filter_map(|key| Old::of(state, key));
-    let steps = steps.flat_map(|old| {
-        let users: Vec<&Service> = state.users::<Service>(old.key).collect();
+    let mut plan = Plan::default();
+    for old in old.into_iter().filter_map(|key| Old::of(state, key)) {
+        let users: Vec<&Service> = state.users(old.key).collect();
         // One that follows an older one still stays for that one's services.
         let follows = state.referrers(old.key, old.key.kind()).next().is_some();
         if users.is_empty() && !follows {
-            return gone(state, old.key).into_iter().collect::<Vec<_>>();
+            plan.steps
+                .extend(state.one::<Config>(old.key).map(Step::deleting));
+            plan.steps
+                .extend(state.one::<Secret>(old.key).map(Step::deleting));
         }
-        let last = old.last(state);
-        let moved = users.into_iter().filter_map(|service| {
-            let moved = moved(state, service, old, last, now_ms)?;
-            Some(Step::replacing(service, moved))
-        });
-        moved.collect()
-    });
-    Plan {
-        steps: steps.collect(),
-        ..Plan::default()
+        for service in users {
+            let moved = moved(state, service, old, old.last(state), now_ms);
+            plan.steps.extend(moved.map(|new| Step::replacing(service, new)));
+        }
     }
-}
-
-fn gone(state: &State, key: Key) -> Option<Step> {
-    match key.kind() {
-        Kind::Config => state.one::<Config>(key).map(Step::deleting),
-        _ => state.one::<Secret>(key).map(Step::deleting),
-    }
+    plan
 }
 
 /// The service with the value that follows the `last` old one; nothing where it has to keep what it has for now.
@@ -85,19 +76,16 @@ fn moved(state: &State, service: &Service, old: Old<'_>, last: Old<'_>, now_ms: 
         return None;
     }
     let new = last.successor;
-    let key = service.key()?;
-    let live = state.users::<Task>(key).filter(|it| task::is_live(it));
+    let live = state.users_of::<Task>(service).filter(|it| it.is_live());
     let mut kept: BTreeSet<u64> = live.map(|it| it.spec_version).collect();
     // An update may have to go back, with the value that did work.
     let may_go_back = update::is_under_way(service);
     kept.extend(before(service).filter(|_| may_go_back).map(|it| it.number));
     let mut moved = service.clone();
     // Whoever goes back to an older spec is not to go back to an old password. Tasks that run have the one that they began with.
-    for version in moved.versions.iter_mut().filter(|it| !kept.contains(&it.number)) {
-        version
-            .spec
-            .iter_mut()
-            .for_each(|spec| put(spec, old.key.id(), new));
+    let unused = moved.versions.iter_mut().filter(|it| !kept.contains(&it.number));
+    for spec in unused.filter_map(|it| it.spec.as_mut()) {
+        put(spec, old.key.id(), new);
     }
     let mut spec = newest(&moved)?.clone();
     put(&mut spec, old.key.id(), new);
@@ -123,6 +111,7 @@ mod tests {
     use bulkhead_proto::wire::{
         Change, SecretReference, ServiceVersion, TaskState, TaskStatus, UpdateState, UpdateStatus,
     };
+    use bulkhead_raft::state::Stored as _;
     use bulkhead_raft::state::{create, replace};
 
     use super::*;

@@ -3,22 +3,9 @@
 use bulkhead_proto::wire::{self, DesiredState, TaskState};
 use sha2::{Digest as _, Sha256};
 
-/// A task without a status is as new as can be.
-pub(crate) fn state(task: &wire::Task) -> TaskState {
-    let state = task.status.as_ref().map(wire::TaskStatus::state);
-    state
-        .filter(|state| *state != TaskState::Unspecified)
-        .unwrap_or(TaskState::Pending)
-}
-
-/// It has not ended, as far as the cluster knows.
-pub(crate) fn is_live(task: &wire::Task) -> bool {
-    state(task) < TaskState::Complete
-}
-
 /// Nothing of it can be running: it ended, or no node ever had it.
 pub(super) fn is_over(task: &wire::Task) -> bool {
-    !is_live(task) || task.node_id.is_empty()
+    !task.is_live() || task.node_id.is_empty()
 }
 
 /// The id follows from the place, so that two plans of the same attempt make one task, not two.
@@ -37,7 +24,7 @@ pub(crate) fn wanted(task: &wire::Task, desired: DesiredState, now_ms: i64) -> w
     let mut task = task.clone();
     task.desired = desired.into();
     task.desired_since = now_ms;
-    if task.node_id.is_empty() && is_live(&task) {
+    if task.node_id.is_empty() && task.is_live() {
         task.status = Some(status(TaskState::Shutdown, now_ms, "no longer wanted"));
         task.refusals.clear();
     }

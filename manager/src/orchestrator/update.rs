@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use bulkhead_identity::seam::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
     self, DesiredState, FailureAction, RestartCondition, TaskState, UpdatePolicy, UpdateState,
@@ -19,8 +20,10 @@ use super::{revision, task};
 
 /// Whether what becomes of one slot follows from all of them. After a pause new tasks may still run beside old ones.
 pub(crate) fn is_under_way(service: &wire::Service) -> bool {
-    let state = service.update.as_ref().map(wire::UpdateStatus::state);
-    matches!(state, Some(UpdateState::Updating | UpdateState::Paused))
+    matches!(
+        service.update_state(),
+        UpdateState::Updating | UpdateState::Paused
+    )
 }
 
 /// How the tasks of a service are replaced now, which may be another way back than there.
@@ -61,7 +64,7 @@ pub(super) fn at_times(service: &wire::Service, due: &Due, slots: &Slots<'_>, no
     let begins = slots
         .iter()
         .filter(|(_, tasks)| due.begins(tasks.last().copied()));
-    let is_new = service.update.as_ref().map(wire::UpdateStatus::state) == Some(UpdateState::Updating);
+    let is_new = service.update_state() == UpdateState::Updating;
     Update {
         renew: begins.map(|(slot, _)| *slot).collect(),
         status: is_new.then(|| status(UpdateState::Completed, String::new(), now_ms)),
@@ -70,61 +73,36 @@ pub(super) fn at_times(service: &wire::Service, due: &Due, slots: &Slots<'_>, no
     }
 }
 
-/// Whether so few replicas failed that the update goes on.
-fn is_tolerated(
-    number: u64,
-    spec: &wire::ServiceSpec,
-    tolerated: u32,
-    wanted: &Wanted,
-    slots: &Slots<'_>,
-) -> bool {
-    let has_failed = |tasks: &&Vec<&wire::Task>| {
-        tasks
-            .iter()
-            .any(|task| task.spec_version == number && has_failed(task, spec))
-    };
-    let failed = slots
-        .iter()
-        .filter(|(slot, _)| wanted.has(**slot))
-        .map(|(_, tasks)| tasks);
-    let failed = u64::try_from(failed.filter(has_failed).count()).unwrap_or(u64::MAX);
-    failed.saturating_mul(1_000) <= u64::from(tolerated) * u64::from(wanted.count())
-}
-
 /// Decides for a service whose newest spec has this number.
 pub(super) fn plan(
     service: &wire::Service,
-    (number, spec): (u64, &wire::ServiceSpec),
+    number: u64,
+    spec: &wire::ServiceSpec,
     wanted: &Wanted,
     slots: &Slots<'_>,
     now_ms: i64,
 ) -> Update {
     let mut update = Update::default();
-    if service.update.as_ref().map(wire::UpdateStatus::state) != Some(UpdateState::Updating) {
+    if service.update_state() != UpdateState::Updating {
         return update;
     }
     let policy = &policy(service, spec);
-    let action = policy.failure_action();
-    let goes_on = goes_on(policy) || is_tolerated(number, spec, policy.tolerated, wanted, slots);
+    let is_failed = |task: &&wire::Task| task.spec_version == number && has_failed(task, spec);
+    // Of each slot the first task of the newest spec that did not stay up.
+    let tasks = slots.iter().filter(|(slot, _)| wanted.has(**slot));
+    let failed = tasks.filter_map(|(_, tasks)| tasks.iter().copied().find(is_failed));
+    let failed: Vec<&wire::Task> = failed.collect();
+    // So many may fail, in thousandths of a replica.
+    let tolerated = u64::from(policy.tolerated) * u64::from(wanted.count());
+    let goes_on = goes_on(policy) || failed.len() as u64 * 1_000 <= tolerated;
     let is_back = service.update.as_ref().is_some_and(|it| it.back);
-    if let Some(failed) = failure(number, spec, wanted, slots).filter(|_| !goes_on) {
-        let message = format!("replica {} {}", failed.slot, describe(failed));
-        // What fails as well on the way back is for a person to look at.
-        update.goes_back = action == FailureAction::Rollback && !is_back;
-        let state = match update.goes_back {
-            true => UpdateState::Updating,
-            false => UpdateState::Paused,
-        };
-        update.status = Some(wire::UpdateStatus {
-            back: update.goes_back || is_back,
-            ..status(state, message, now_ms)
-        });
-        return update;
+    if let Some(failed) = failed.first().filter(|_| !goes_on) {
+        return after_failure(failed, policy, is_back, now_ms);
     }
     let like_newest = revision::like_newest(service);
     let mut under_way = 0;
     let mut outdated = Vec::new();
-    let mut pauses_until = None;
+    let (mut wakes, mut pauses_until) = (Vec::new(), None);
     for slot in wanted.iter() {
         let tasks = slots.get(&slot).map_or(&[][..], Vec::as_slice);
         let Some((head, older)) = tasks.split_last() else {
@@ -132,8 +110,7 @@ pub(super) fn plan(
             continue;
         };
         // An update that goes on whatever happens waits for no replica that failed once.
-        let is_failed = |task: &wire::Task| task.spec_version == number && has_failed(task, spec);
-        if goes_on && tasks.iter().any(|task| is_failed(task)) {
+        if goes_on && tasks.iter().any(is_failed) {
             continue;
         }
         if head.spec_version == number && older.iter().any(|old| !task::is_over(old)) {
@@ -141,7 +118,7 @@ pub(super) fn plan(
             continue;
         }
         // After a way back many a task is what it is to be again.
-        let runs = head.desired() < DesiredState::Shutdown && task::state(head) == TaskState::Running;
+        let runs = head.desired() < DesiredState::Shutdown && head.state() == TaskState::Running;
         if head.spec_version != number && !(runs && like_newest.contains(&head.spec_version)) {
             if task::is_over(head) {
                 outdated.push((0, slot)); // empty anyway
@@ -150,25 +127,26 @@ pub(super) fn plan(
             } else {
                 // Slots that are under way to another spec are turned first.
                 let is_alone = older.iter().all(|old| task::is_over(old));
-                let settled = task::state(head) == TaskState::Running && is_alone;
+                let settled = head.state() == TaskState::Running && is_alone;
                 outdated.push((if settled { 2 } else { 1 }, slot));
             }
             continue;
         }
-        match progress(head, spec, policy) {
-            Progress::Settled => {}
-            Progress::SettledAt(at) if at <= now_ms => {
-                // What comes after it has to wait a little longer.
-                let next = at.saturating_add(delay_ms(policy));
-                if next > now_ms {
-                    pauses_until = pauses_until.max(Some(next));
-                }
-            }
-            Progress::SettledAt(at) => {
-                update.wake_at_ms = Some(update.wake_at_ms.map_or(at, |known| known.min(at)));
+        if runs {
+            let settled_at = stays_up_at(head, policy);
+            // What comes after it has to wait a little longer.
+            let next_at = settled_at.saturating_add(i64::try_from(policy.delay_ms).unwrap_or(i64::MAX));
+            if settled_at > now_ms {
+                wakes.push(settled_at);
                 under_way += 1;
+            } else if next_at > now_ms {
+                pauses_until = pauses_until.max(Some(next_at));
             }
-            Progress::UnderWay => under_way += 1,
+        } else if head.desired() >= DesiredState::Shutdown
+            || head.is_live()
+            || restart::next(head, spec) != Next::Nothing
+        {
+            under_way += 1;
         }
     }
     if under_way == 0 && outdated.is_empty() {
@@ -182,57 +160,44 @@ pub(super) fn plan(
         });
     }
     outdated.sort_unstable();
-    if let Some(at) = pauses_until.filter(|_| !outdated.is_empty()) {
-        update.wake_at_ms = Some(update.wake_at_ms.map_or(at, |known| known.min(at)));
-        return update;
+    let pauses_until = pauses_until.filter(|_| !outdated.is_empty());
+    update.wake_at_ms = wakes.into_iter().chain(pauses_until).min();
+    if pauses_until.is_none() {
+        let free = parallelism(policy).saturating_sub(under_way);
+        update.renew = outdated.into_iter().map(|(_, slot)| slot).take(free).collect();
     }
-    let free = parallelism(policy).saturating_sub(under_way);
-    update.renew = outdated.into_iter().map(|(_, slot)| slot).take(free).collect();
     update
 }
 
-enum Progress {
-    Settled,
-    SettledAt(i64),
-    UnderWay,
-}
-
-fn progress(head: &wire::Task, spec: &wire::ServiceSpec, policy: &UpdatePolicy) -> Progress {
-    if head.desired() >= DesiredState::Shutdown {
-        return Progress::UnderWay;
+/// The update goes back, or pauses. What fails as well on the way back is for a person to look at.
+fn after_failure(failed: &wire::Task, policy: &UpdatePolicy, is_back: bool, now_ms: i64) -> Update {
+    let message = format!("replica {} {}", failed.slot, describe(failed));
+    let goes_back = policy.failure_action() == FailureAction::Rollback && !is_back;
+    let state = match goes_back {
+        true => UpdateState::Updating,
+        false => UpdateState::Paused,
+    };
+    let mut status = status(state, message, now_ms);
+    status.back = goes_back || is_back;
+    Update {
+        status: Some(status),
+        goes_back,
+        ..Update::default()
     }
-    if task::state(head) == TaskState::Running {
-        return Progress::SettledAt(stays_up_at(head, policy));
-    }
-    if !task::is_live(head) && restart::next(head, spec) == Next::Nothing {
-        return Progress::Settled;
-    }
-    Progress::UnderWay
 }
 
 /// When a task that runs has run unchanged for the monitor period.
 pub(super) fn stays_up_at(running: &wire::Task, policy: &UpdatePolicy) -> i64 {
     let since = running.meta.as_ref().map_or(0, |meta| meta.updated_at);
-    since.saturating_add(monitor_ms(policy))
-}
-
-/// The first task of the newest spec that did not stay up.
-fn failure<'a>(
-    number: u64,
-    spec: &wire::ServiceSpec,
-    wanted: &Wanted,
-    slots: &Slots<'a>,
-) -> Option<&'a wire::Task> {
-    let wanted = slots.iter().filter(|(slot, _)| wanted.has(**slot));
-    wanted
-        .flat_map(|(_, tasks)| tasks)
-        .copied()
-        .find(|task| task.spec_version == number && has_failed(task, spec))
+    since.saturating_add(match policy.monitor_ms {
+        0 => millis(limits::UPDATE_MONITOR),
+        asked => i64::try_from(asked).unwrap_or(i64::MAX),
+    })
 }
 
 /// Whether the task did not stay up.
 pub(super) fn has_failed(task: &wire::Task, spec: &wire::ServiceSpec) -> bool {
-    match task::state(task) {
+    match task.state() {
         TaskState::Failed | TaskState::Rejected => true,
         TaskState::Complete => {
             bulkhead_proto::restart::condition(&spec.restart.unwrap_or_default()) == RestartCondition::Any
@@ -260,12 +225,10 @@ fn describe(failed: &wire::Task) -> String {
         (None, Some(signal)) => format!(" by signal {signal}"),
         (None, None) => String::new(),
     };
-    let why = if status.message.is_empty() {
-        String::new()
-    } else {
-        format!(": {}", status.message)
-    };
-    format!("{word}{how}{why}")
+    match &*status.message {
+        "" => format!("{word}{how}"),
+        why => format!("{word}{how}: {why}"),
+    }
 }
 
 fn status(state: UpdateState, message: String, now_ms: i64) -> wire::UpdateStatus {
@@ -277,24 +240,12 @@ fn status(state: UpdateState, message: String, now_ms: i64) -> wire::UpdateStatu
     }
 }
 
-fn parallelism(policy: &UpdatePolicy) -> usize {
-    let slots = match policy.parallelism {
-        0 => limits::UPDATE_PARALLELISM,
-        asked => asked,
-    };
-    usize::try_from(slots).unwrap_or(usize::MAX)
-}
-
-fn delay_ms(policy: &UpdatePolicy) -> i64 {
-    i64::try_from(policy.delay_ms).unwrap_or(i64::MAX)
-}
-
-fn monitor_ms(policy: &UpdatePolicy) -> i64 {
-    let ms = match policy.monitor_ms {
-        0 => limits::UPDATE_MONITOR.as_millis(),
-        asked => asked.into(),
-    };
-    i64::try_from(ms).unwrap_or(i64::MAX)
+/// How many tasks are replaced at once.
+pub(crate) fn parallelism(policy: &UpdatePolicy) -> usize {
+    match policy.parallelism {
+        0 => limits::UPDATE_PARALLELISM as usize,
+        asked => asked as usize,
+    }
 }
 
 #[cfg(test)]

@@ -5,14 +5,12 @@ use std::collections::BTreeSet;
 use bulkhead_identity::seam::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
-    Availability, DependencyState, DesiredState, Kind, NodeStatus, Role, Service, ServiceSpec, Task,
-    TaskState,
+    Availability, DependencyState, NodeStatus, Role, Service, ServiceSpec, Task, TaskState,
 };
-use bulkhead_raft::state::{Key, State, Stored as _};
+use bulkhead_raft::state::State;
 
 use super::Look;
 use super::replicated::Slots;
-use super::task;
 use crate::scheduler::Request;
 
 /// Those slots.
@@ -92,11 +90,9 @@ fn everywhere(state: &State, service: &Service, spec: &ServiceSpec, slots: &Slot
     for (slot, tasks) in slots {
         let Some(head) = tasks.last() else { continue };
         let is_placed = !head.node_id.is_empty();
-        if is_placed
-            && (free.remove(&*head.node_id) || (task::is_live(head) && paused.remove(&*head.node_id)))
-        {
+        if is_placed && (free.remove(&*head.node_id) || (head.is_live() && paused.remove(&*head.node_id))) {
             wanted.insert(*slot);
-        } else if !is_placed && task::is_live(head) {
+        } else if !is_placed && head.is_live() {
             waiting.push(*slot);
         }
     }
@@ -110,16 +106,13 @@ pub(super) fn waits_until(state: &State, service: &Service, spec: &ServiceSpec, 
     let created = service.meta.as_ref().map_or(now_ms, |meta| meta.created_at);
     let longest = millis(limits::DEPENDENCY_WAIT);
     let end = created.saturating_add(longest);
-    let is_there = |task: &Task, wanted| match (wanted, task::state(task)) {
-        (_, TaskState::Complete) => true,
-        (DependencyState::Unspecified, TaskState::Running) => task.desired() == DesiredState::Running,
-        _ => false,
+    let is_there = |task: &Task, wanted| {
+        task.state() == TaskState::Complete || wanted == DependencyState::Unspecified && task.is_serving()
     };
     let is_missing = |name: &str, wanted| {
-        let service = state.by_name(Kind::Service, name).and_then(|it| Service::of(it));
-        let key = service.and_then(|it| Key::parse(Kind::Service, &it.id));
         // Nobody waits for what is gone.
-        key.is_some_and(|key| !state.users::<Task>(key).any(|task| is_there(task, wanted)))
+        let service = state.named::<Service>(name);
+        service.is_some_and(|it| !state.users_of(it).any(|task| is_there(task, wanted)))
     };
     let mut others = spec.depends_on.iter();
     let waits = now_ms < end && others.any(|it| is_missing(&it.service, it.state()));
@@ -129,7 +122,7 @@ pub(super) fn waits_until(state: &State, service: &Service, spec: &ServiceSpec, 
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{Dependency, Meta, ServiceVersion, TaskStatus};
+    use bulkhead_proto::wire::{Dependency, DesiredState, Meta, ServiceVersion, TaskStatus};
     use bulkhead_raft::state::create;
 
     use super::*;

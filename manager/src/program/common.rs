@@ -121,19 +121,12 @@ impl Common {
         }));
         let (health, health_loop) = control_api::health(context.fresh.clone(), tasks.stop());
         tasks.spawn("the health service", health_loop);
-        let control = Control::new(control_api::Parts {
-            replica: context.replica.clone(),
-            proposer: context.proposer.clone(),
+        let control = Control {
+            context: context.clone(),
             registry: registry.clone(),
-            key_ring: context.key_ring.clone(),
             ca: self.ca.clone(),
-            logs: Arc::new(context.sessions.clone()),
-            sessions: context.sessions.clone(),
-            peers: Arc::new(self.peers.clone()),
-            fresh: context.fresh.clone(),
-            clock: context.clock.clone(),
-            entropy: context.entropy.clone(),
-        });
+            peers: self.peers.clone(),
+        };
         let enrolment = EnrolmentService::new(context.clone(), self.ca.clone())?;
         let dispatcher = DispatcherService::server(context.clone(), registry.clone(), enrolment.clone());
         let network = Routes::new(enrolment.into_server())

@@ -9,13 +9,13 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bulkhead_proto::planted::{Bug, planted};
-use bulkhead_proto::wire::{DesiredState, Kind, Node, Object, Service, ServiceSpec, Task, TaskState};
+use bulkhead_proto::wire::{DesiredState, Kind, Node, Object, Service, Task, TaskState};
 use bulkhead_raft::state::{Difference, Key, State, Stored as _};
 use imbl::OrdMap;
 
 use super::room::{Count, Id};
 use super::rooms::Rooms;
-use crate::orchestrator::task;
+use crate::view::spec_of;
 
 /// A state, and what placing tasks needs to know of it.
 #[derive(Debug, Default)]
@@ -40,7 +40,24 @@ struct Wish {
     task: Id,
 }
 
+impl Wish {
+    /// The wish of a task that wants a node. The spec that it was made from never changes its priority.
+    fn of(state: &State, task: &Task) -> Option<Self> {
+        if !is_waiting(task) {
+            return None;
+        }
+        Some(Self {
+            priority: Reverse(spec_of(state, task).map_or(0, |spec| spec.priority)),
+            since_ms: task.desired_since,
+            service: id(&task.service_id)?,
+            slot: task.slot,
+            task: id(&task.id)?,
+        })
+    }
+}
+
 /// Two boards of one index are equal, however they came to be.
+#[cfg(test)]
 impl PartialEq for Board {
     fn eq(&self, other: &Self) -> bool {
         let of = |board: &Self| board.state.index();
@@ -63,13 +80,15 @@ impl Board {
         let older = std::mem::replace(&mut self.state, state.clone());
         for difference in state.since(&older) {
             if let Some((old, new)) = difference.of::<Task>() {
-                old.into_iter()
-                    .for_each(|task| self.count(&older, task, Count::Out));
-                new.into_iter()
-                    .for_each(|task| self.count(&state, task, Count::In));
+                if let Some(task) = old {
+                    self.count(&older, task, Count::Out);
+                    self.unlist(&older, task);
+                }
+                if let Some((task, object)) = new.zip(difference.new) {
+                    self.count(&state, task, Count::In);
+                    self.list(&state, task, object);
+                }
                 self.enter(old, new);
-                self.wish((&older, old), (&state, new.zip(difference.new)));
-                self.hold(old, new.zip(difference.new));
             }
             if let Some((old, new)) = difference.of::<Node>()
                 && let Some(id) = old.or(new).and_then(|node| id(&node.id))
@@ -124,56 +143,32 @@ impl Board {
         }
     }
 
-    /// Notes that a task waits for room, or no longer does.
-    fn hold(&mut self, old: Option<&Task>, new: Option<(&Task, &Arc<Object>)>) {
-        let waits = |task: &&Task| !task.waits_for.is_empty() && task::is_live(task);
-        if let Some(id) = old.filter(waits).and_then(|task| id(&task.id)) {
-            self.held.remove(&id);
-        }
-        let new = new.filter(|(task, _)| waits(task));
-        self.held
-            .extend(new.and_then(|(task, object)| Some((id(&task.id)?, object.clone()))));
+    /// Lists a task that wants a node, or waits for room on the one that it has.
+    fn list(&mut self, state: &State, task: &Task, object: &Arc<Object>) {
+        self.wishes
+            .extend(Wish::of(state, task).map(|wish| (wish, object.clone())));
+        self.held.extend(held_id(task).map(|id| (id, object.clone())));
     }
 
-    /// Notes that a task wants a node, or no longer does. The spec that it was made from never changes its priority.
-    fn wish(
-        &mut self,
-        (older, old): (&State, Option<&Task>),
-        (state, new): (&State, Option<(&Task, &Arc<Object>)>),
-    ) {
-        let wish = |state: &State, task: &Task| {
-            Some(Wish {
-                priority: Reverse(spec_of(state, task).map_or(0, |spec| spec.priority)),
-                since_ms: task.desired_since,
-                service: id(&task.service_id)?,
-                slot: task.slot,
-                task: id(&task.id)?,
-            })
-        };
-        let old = old.filter(|task| is_waiting(task));
-        if let Some(wish) = old.and_then(|task| wish(older, task)) {
-            self.wishes.remove(&wish);
-        }
-        if let Some((task, object)) = new.filter(|(task, _)| is_waiting(task)) {
-            self.wishes
-                .extend(wish(state, task).map(|wish| (wish, object.clone())));
-        }
+    /// Takes back what [`Board::list`] noted of this version of the task.
+    fn unlist(&mut self, state: &State, task: &Task) {
+        Wish::of(state, task).and_then(|wish| self.wishes.remove(&wish));
+        held_id(task).and_then(|id| self.held.remove(&id));
     }
 
     /// Counts what a task holds, as this state has it.
     fn count(&mut self, state: &State, task: &Task, count: Count) {
-        let (Some(task_id), Some(service)) = (id(&task.id), id(&task.service_id)) else {
+        let [Some(task_id), Some(service), Some(node)] =
+            [&task.id, &task.service_id, &task.node_id].map(|it| id(it))
+        else {
             return;
         };
-        let Some(node) = id(&task.node_id) else {
-            return;
-        };
-        if has_failed(task) {
+        if matches!(task.state(), TaskState::Failed | TaskState::Rejected) {
             let at = task.meta.as_ref().map_or(0, |meta| meta.updated_at);
             self.rooms.count_failure(node, service, at, task_id, count);
         }
         // Being asked to stop frees nothing: the process is still there.
-        if task::is_live(task)
+        if task.is_live()
             && let Some(spec) = spec_of(state, task)
         {
             self.rooms.count(node, service, spec, count);
@@ -186,19 +181,13 @@ pub(super) fn id(bytes: &[u8]) -> Option<Id> {
     bytes.try_into().ok().map(Id::from_be_bytes)
 }
 
-/// The spec that a task was made from; none if that version is gone.
-pub(crate) fn spec_of<'a>(state: &'a State, task: &Task) -> Option<&'a ServiceSpec> {
-    let service: &Service = state.one(Key::parse(Kind::Service, &task.service_id)?)?;
-    let mut versions = service.versions.iter();
-    versions.find(|it| it.number == task.spec_version)?.spec.as_ref()
-}
-
 /// Whether the task is to have a node, and has none.
 pub(crate) fn is_waiting(task: &Task) -> bool {
     let wanted = matches!(task.desired(), DesiredState::Ready | DesiredState::Running);
-    wanted && task.node_id.is_empty() && task::state(task) <= TaskState::Pending
+    wanted && task.node_id.is_empty() && task.state() <= TaskState::Pending
 }
 
-fn has_failed(task: &Task) -> bool {
-    matches!(task::state(task), TaskState::Failed | TaskState::Rejected)
+/// The id of a task that waits for others to make room for it.
+fn held_id(task: &Task) -> Option<Id> {
+    id(&task.id).filter(|_| !task.waits_for.is_empty() && task.is_live())
 }

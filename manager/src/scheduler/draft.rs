@@ -120,6 +120,12 @@ impl<'a> Draft<'a> {
         seats
     }
 
+    /// The rooms of all workers, by id.
+    pub(super) fn rooms(&mut self) -> Vec<&Room> {
+        let seats = self.all().into_iter();
+        seats.map(|seat| self.room(seat)).collect()
+    }
+
     /// A worker as it is now.
     pub(super) fn room(&self, seat: Seat) -> &Room {
         &self.workers[seat].1

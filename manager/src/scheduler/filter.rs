@@ -49,12 +49,6 @@ impl<'a> Request<'a> {
         })
     }
 
-    /// The same of a task that uses these volumes.
-    #[must_use]
-    pub(crate) fn with(self, held: Vec<Held>) -> Self {
-        Self { held, ..self }
-    }
-
     /// The node that has a volume of the task, without which it runs nowhere.
     pub(super) fn holder(&self) -> Option<Id> {
         self.held.iter().find_map(|it| board::id(&it.node))
@@ -83,33 +77,39 @@ impl<'a> Request<'a> {
 impl Condition {
     /// A constraint that cannot be read holds nowhere: it was meant to keep the task off some node.
     fn of(wire: &wire::Constraint) -> Self {
-        match Constraint::try_from(wire) {
-            Ok(constraint) => Self {
-                text: constraint.to_string().into(),
-                constraint: Some(constraint),
-            },
-            Err(error) => Self {
-                text: error.to_string().into(),
-                constraint: None,
-            },
+        let read = Constraint::try_from(wire);
+        let text = read
+            .as_ref()
+            .map_or_else(ToString::to_string, ToString::to_string);
+        Self {
+            text: text.into(),
+            constraint: read.ok(),
         }
     }
 
     fn refusal(&self, node: &wire::Node, guards: Guards) -> Option<Refusal> {
         let holds = |guards| self.constraint.as_ref().is_some_and(|it| it.holds(node, guards));
         if holds(guards) {
-            None
-        } else if holds(Guards::Nothing) {
-            Some(Refusal::SelfReported(self.text.clone()))
-        } else {
-            Some(Refusal::Constraint(self.text.clone()))
+            return None;
         }
+        let text = self.text.clone();
+        Some(match holds(Guards::Nothing) {
+            true => Refusal::SelfReported { text },
+            false => Refusal::Constraint { text },
+        })
     }
+}
+
+/// Whether two versions of a node's record are the same to every filter. When they are not, the leader looks again at the node's tasks and at those
+/// that wait. Most changes of a record are about its keys.
+pub(crate) fn is_alike(old: &wire::Node, new: &wire::Node) -> bool {
+    (old.role, old.status, old.availability) == (new.role, new.status, new.availability)
+        && (&old.labels, &old.description) == (&new.labels, &new.description)
 }
 
 /// Whether the node can take the task. What holds for its whole class is looked up in `suits`, and noted there.
 pub(super) fn fits(room: &Room, request: &Request<'_>, suits: &mut BTreeMap<Class, bool>) -> bool {
-    let look = || unsuited(room.node(), request).next().is_none();
+    let look = || request.suits(room.node());
     busy(room, request).next().is_none()
         && match request.names_nodes() {
             true => look(),
@@ -133,16 +133,11 @@ pub(super) fn busy<'r>(room: &'r Room, request: &'r Request<'_>) -> impl Iterato
         wire::Availability::Unspecified | wire::Availability::Pause => Some(Refusal::Paused),
         wire::Availability::Drain => Some(Refusal::Draining),
     };
-    let wanted = spec.reservation.unwrap_or_default();
-    let (free_millis, free_bytes) = (room.free_cpu_millis(), room.free_memory_bytes());
-    let cpu = (wanted.cpu_millis > free_millis).then_some(Refusal::Cpu {
-        wanted_millis: wanted.cpu_millis,
-        free_millis,
-    });
-    let memory = (wanted.memory_bytes > free_bytes).then_some(Refusal::Memory {
-        wanted_bytes: wanted.memory_bytes,
-        free_bytes,
-    });
+    let reserved = spec.reservation.unwrap_or_default();
+    let (wanted, free) = (reserved.cpu_millis, room.free_cpu_millis());
+    let cpu = (wanted > free).then_some(Refusal::Cpu { wanted, free });
+    let (wanted, free) = (reserved.memory_bytes, room.free_memory_bytes());
+    let memory = (wanted > free).then_some(Refusal::Memory { wanted, free });
     let counted = spec.resources.iter().filter_map(|it| {
         let free = room.free(&it.name);
         (it.amount > free).then(|| Refusal::Resource {
@@ -153,17 +148,15 @@ pub(super) fn busy<'r>(room: &'r Room, request: &'r Request<'_>) -> impl Iterato
     });
     let most = if spec.global { 1 } else { spec.most_per_node };
     let enough =
-        (most > 0 && room.replicas(request.service) >= u64::from(most)).then_some(Refusal::Enough(most));
-    let taken = spec
-        .ports
-        .iter()
-        .filter(|port| room.port_taken(port.on_host(), request.service));
+        (most > 0 && room.replicas(request.service) >= u64::from(most)).then_some(Refusal::Enough { most });
+    let ports = spec.ports.iter().map(wire::PublishedPort::on_host);
+    let taken = ports.filter(|port| room.port_taken(*port, request.service));
     let volumes = request.held.iter();
     [unready, unavailable, cpu, memory, enough]
         .into_iter()
         .flatten()
         .chain(counted)
-        .chain(taken.map(|port| Refusal::HostPort(port.on_host())))
+        .chain(taken.map(|port| Refusal::HostPort { port }))
         .chain(volumes.filter_map(|held| volume(held, room.node())))
 }
 
@@ -192,29 +185,30 @@ fn lacks<'r>(node: &'r wire::Node, spec: &'r wire::ServiceSpec) -> impl Iterator
         let inside = !spec.calls.is_empty() || is_called || !spec.networks.is_empty();
         let calls = inside || !spec.egress.is_empty() || spec.workload_api || spec.sees_cluster;
         let first = said.first_port;
-        let low = spec.ports.iter().filter(move |port| port.host < first);
-        low.map(move |port| Refusal::LowPort {
-            port: port.host,
-            first,
-        })
-        .chain(limits.map(|(limited, _)| Refusal::NoLimit(limited)))
-        .chain((said.no_calls && calls).then_some(Refusal::NoCalls))
+        let low = spec
+            .ports
+            .iter()
+            .map(|it| it.host)
+            .filter(move |port| *port < first);
+        low.map(move |port| Refusal::LowPort { port, first })
+            .chain(limits.map(|(limited, _)| Refusal::NoLimit { limited }))
+            .chain((said.no_calls && calls).then_some(Refusal::NoCalls))
     })
 }
 
 fn volume(held: &Held, node: &wire::Node) -> Option<Refusal> {
     let volume = held.volume.clone();
     match &held.node_name {
-        _ if held.leaves => Some(Refusal::VolumeLeaves(volume)),
+        _ if held.leaves => Some(Refusal::VolumeLeaves { volume }),
         _ if held.node == node.id => None,
         _ if held.node.is_empty() => {
             let sizeless = node.description.as_ref().is_some_and(|it| it.no_volume_size);
-            sizeless.then_some(Refusal::NoVolumeSize(volume))
+            sizeless.then_some(Refusal::NoVolumeSize { volume })
         }
-        Some(node) => Some(Refusal::VolumeElsewhere {
+        Some(home) => Some(Refusal::VolumeElsewhere {
             volume,
-            node: node.clone(),
+            home: home.clone(),
         }),
-        None => Some(Refusal::VolumeLost(volume)),
+        None => Some(Refusal::VolumeLost { volume }),
     }
 }

@@ -34,9 +34,10 @@ impl Wish<'_> {
 
     /// Why a node does not give it.
     pub(super) fn refusal(&self, node: &Node) -> Option<Refusal> {
+        let what = || self.asked.to_string();
         let mut granted = self.granted_on.iter();
         if !granted.any(|id| id.is_empty() || *id == node.id) {
-            return Some(Refusal::NotGranted(self.asked.to_string()));
+            return Some(Refusal::NotGranted { what: what() });
         }
         let said = node.description.as_ref();
         let offers = match self.asked {
@@ -47,7 +48,7 @@ impl Wish<'_> {
                 Path::new(&folder.source).starts_with(&offer.path) && is_enough && is_alike
             }),
         };
-        (!offers).then(|| Refusal::NotOffered(self.asked.to_string()))
+        (!offers).then(|| Refusal::NotOffered { what: what() })
     }
 }
 
@@ -83,8 +84,8 @@ mod tests {
         };
         let what = "/srv/media/films of the host".to_owned();
         let (none, lacks) = (
-            Some(Refusal::NotGranted(what.clone())),
-            Some(Refusal::NotOffered(what)),
+            Some(Refusal::NotGranted { what: what.clone() }),
+            Some(Refusal::NotOffered { what }),
         );
         for (granted_on, node, refusal) in [
             (vec![vec![]], node(1, "/srv/media", false), None),

@@ -4,30 +4,24 @@
 //! Nothing here reads a clock or draws a random number. What a pass stands on is a [`Board`], which its owner keeps.
 
 mod board;
+mod choice;
 mod draft;
 mod explain;
 mod filter;
 mod grants;
-mod packed;
 mod placement;
 mod priority;
 pub(crate) mod rebalance;
 mod refusal;
 mod room;
 mod rooms;
-mod spread;
 mod volumes;
 
-#[cfg(test)]
-pub(crate) use board::spec_of;
 pub(crate) use board::{Board, is_waiting};
 pub(crate) use explain::explain;
-pub(crate) use filter::Request;
+pub(crate) use filter::{Request, is_alike};
 pub(crate) use placement::plan;
-pub(crate) use refusal::{Refusal, offer};
-pub(crate) use volumes::{SLOT, held};
-
-pub(crate) use volumes::may_use;
+pub(crate) use volumes::{SLOT, may_use};
 
 #[cfg(test)]
 mod tests;

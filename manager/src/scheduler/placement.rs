@@ -1,22 +1,21 @@
 //! Places waiting tasks: the least loaded node that no filter refuses, unless their service wants something else.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::BTreeMap;
 
 use bulkhead_proto::planted::{Bug, planted};
 use bulkhead_proto::wire::{self, Kind};
-use bulkhead_raft::state::Key;
+use bulkhead_raft::state::{Key, unchanged_since};
 
 use super::Request;
-use super::board::{self, Board, spec_of};
-use super::draft::{Draft, Rank, Seat};
+use super::board::{self, Board};
+use super::choice::Choice;
+use super::draft::{Draft, Seat};
 use super::filter::fits;
-use super::packed::Packed;
 use super::priority::{self, Place, Priorities};
-use super::room::{Class, Id};
-use super::spread::Spread;
-use super::volumes::{Held, Volumes};
+use super::room::{Class, Room};
+use super::volumes::{Held, Volumes, has_volumes};
 use crate::orchestrator::{Plan, Step, goes_on_elsewhere};
+use crate::view::spec_of;
 
 /// Tasks that one pass changes, in several transactions; the next pass takes the rest, with what is known by then.
 pub(crate) const PLACEMENTS_PER_PASS: usize = 1_024;
@@ -72,7 +71,9 @@ pub(crate) fn plan(board: &Board, now_ms: i64) -> Plan {
         let changed = if let Some(place) = place {
             let seat = place.seat;
             let node = draft.id(seat).to_be_bytes();
-            step.unless_changed_since(Key::new(Kind::Node, node), draft.room(seat).facts().version);
+            let (record, version) = (Key::new(Kind::Node, node), draft.room(seat).facts().version);
+            step.preconditions
+                .push(unchanged_since(record.to_wire(), version));
             for other in &place.ending {
                 priority::end_for(group.request.spec, other, now_ms, &mut step);
             }
@@ -122,11 +123,9 @@ fn elsewhere(board: &Board, draft: &mut Draft<'_>, now_ms: i64) -> Vec<Step> {
         let may_move = goes_on_elsewhere(group.request.spec) && !group.has_volumes;
         let seat = may_move.then(|| group.take(draft, now_ms)).flatten();
         if seat.is_some_and(|seat| board::id(&task.node_id) != Some(draft.id(seat))) {
-            let leaves = wire::Task {
-                leaves: "another node has room for it by now".into(),
-                ..task.clone()
-            };
-            steps.push(Step::replacing(task, leaves));
+            steps.push(Step::editing(task, |it| {
+                it.leaves = "another node has room for it by now".into()
+            }));
         }
     }
     steps
@@ -153,94 +152,13 @@ struct Group<'a> {
     refusals: Option<Vec<String>>,
 }
 
-/// The nodes that may take tasks of one spec, in the order that it wants.
-enum Choice {
-    Loads(Loads),
-    Spread(Spread),
-    Packed(Packed),
-}
-
-impl Choice {
-    fn new(draft: &mut Draft<'_>, request: &Request<'_>, now_ms: i64) -> Self {
-        match (request.spec.spread.is_empty(), request.spec.pack) {
-            (false, _) => Self::Spread(Spread::new(draft, request, now_ms)),
-            (true, true) => Self::Packed(Packed::new(draft, request.service, now_ms)),
-            (true, false) => Self::Loads(Loads::new(draft, request.service, now_ms)),
-        }
-    }
-
-    fn take(
-        &mut self,
-        draft: &mut Draft<'_>,
-        may: &mut impl FnMut(&Draft<'_>, Seat) -> bool,
-    ) -> Option<Seat> {
-        match self {
-            Self::Loads(it) => it.take(draft, may),
-            Self::Spread(it) => it.take(draft, may),
-            Self::Packed(it) => it.take(draft, may),
-        }
-    }
-}
-
-/// The nodes by their load.
-struct Loads {
-    /// Those of which more counts than their load: they have replicas of the service, or it fails there.
-    known: BinaryHeap<Reverse<Rank>>,
-    /// Those of them that were known from the beginning, and come up among all others, too.
-    passed_over: BTreeSet<Seat>,
-    service: Id,
-    now_ms: i64,
-}
-
-impl Loads {
-    fn new(draft: &mut Draft<'_>, service: Id, now_ms: i64) -> Self {
-        draft.restart();
-        let known = draft.known(service, now_ms);
-        Self {
-            passed_over: known.iter().map(|rank| rank.seat).collect(),
-            known: known.into_iter().map(Reverse).collect(),
-            service,
-            now_ms,
-        }
-    }
-
-    fn take(
-        &mut self,
-        draft: &mut Draft<'_>,
-        may: &mut impl FnMut(&Draft<'_>, Seat) -> bool,
-    ) -> Option<Seat> {
-        let rank = self.best(draft, may)?;
-        self.known.push(Reverse(rank.with_another()));
-        Some(rank.seat)
-    }
-
-    /// The best node that fits. Nothing but its load tells it from others, or it is the first of the known ones.
-    fn best(
-        &mut self,
-        draft: &mut Draft<'_>,
-        may: &mut impl FnMut(&Draft<'_>, Seat) -> bool,
-    ) -> Option<Rank> {
-        while let Some(seat) = draft.least_loaded() {
-            if !self.passed_over.contains(&seat) && may(draft, seat) {
-                return Some(draft.rank(seat, self.service, self.now_ms));
-            }
-        }
-        while let Some(Reverse(rank)) = self.known.pop() {
-            if may(draft, rank.seat) {
-                return Some(rank);
-            }
-        }
-        None
-    }
-}
-
 impl<'a> Group<'a> {
     fn of(board: &'a Board, task: &'a wire::Task) -> Option<Self> {
         let spec = spec_of(board.state(), task)?;
         Some(Self {
             request: Request::new(board.state(), &task.service_id, spec)?,
             spec_version: task.spec_version,
-            has_volumes: spec.volumes.iter().any(|it| !it.source.is_empty()),
+            has_volumes: has_volumes(spec),
             suits: BTreeMap::new(),
             choice: None,
             refusals: None,
@@ -264,13 +182,13 @@ impl<'a> Group<'a> {
     /// Takes the best node for one task.
     fn take(&mut self, draft: &mut Draft<'_>, now_ms: i64) -> Option<Seat> {
         let (request, suits) = (&self.request, &mut self.suits);
-        let mut may = |draft: &Draft<'_>, seat| fits(draft.room(seat), request, suits);
+        let mut fits = |room: &Room| fits(room, request, suits);
         let seat = match request.holder() {
-            Some(holder) => draft.find(holder).filter(|seat| may(draft, *seat))?,
+            Some(holder) => draft.find(holder).filter(|seat| fits(draft.room(*seat)))?,
             None => {
                 let new = || Choice::new(draft, request, now_ms);
                 let choice = self.choice.get_or_insert_with(new);
-                choice.take(draft, &mut may)?
+                choice.take(draft, request, fits, now_ms)?
             }
         };
         draft.place(seat, request.service, request.spec);
@@ -290,9 +208,8 @@ impl<'a> Group<'a> {
             if *questions <= spare {
                 return None;
             }
-            let seats = draft.all();
-            *questions = questions.saturating_sub(seats.len());
-            let rooms: Vec<_> = seats.into_iter().map(|seat| draft.room(seat)).collect();
+            let rooms = draft.rooms();
+            *questions = questions.saturating_sub(rooms.len());
             self.refusals = Some(super::explain::summary(&rooms, &self.request));
         }
         self.refusals.as_deref()

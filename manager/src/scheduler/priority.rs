@@ -5,14 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use bulkhead_proto::wire::{DesiredState, Kind, ServiceSpec, Task};
-use bulkhead_raft::state::{Key, State, newest};
+use bulkhead_proto::wire::{DesiredState, ServiceSpec, Task};
+use bulkhead_raft::state::{State, Stored as _, newest};
 
-use super::board::{Board, id, spec_of};
+use super::board::{Board, id};
 use super::draft::{Draft, Seat};
 use super::filter::{Request, busy, refusals};
 use super::room::{Count, Id, Room};
 use crate::orchestrator::{Step, task};
+use crate::view::spec_of;
 
 /// Tasks for which others end in one pass. The next one goes on, and knows then what that came to.
 const PER_PASS: usize = 16;
@@ -25,23 +26,14 @@ const QUESTIONS: usize = 100_000;
 
 /// Whether all have ended whose end a task waits for.
 pub(super) fn has_room(state: &State, held: &Task) -> bool {
-    let is_over = |id: &Vec<u8>| {
-        let other = Key::parse(Kind::Task, id).and_then(|key| state.one::<Task>(key));
-        other.is_none_or(|other| !task::is_live(other))
-    };
-    held.waits_for.iter().all(is_over)
+    let mut others = held.waits_for.iter().filter_map(|id| state.by_id(id));
+    !others.any(Task::is_live)
 }
 
 /// Tasks for which the others have made room: they may run now.
 pub(super) fn released(board: &Board) -> impl Iterator<Item = Step> {
     let free = board.held().filter(|it| has_room(board.state(), it));
-    free.map(|held| {
-        let released = Task {
-            waits_for: Vec::new(),
-            ..held.clone()
-        };
-        Step::replacing(held, released)
-    })
+    free.map(|held| Step::editing(held, |it| it.waits_for.clear()))
 }
 
 /// Who ends for whom in one pass.
@@ -62,9 +54,11 @@ pub(super) struct Priorities<'a> {
 }
 
 /// A node, and who makes room there.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Place<'a> {
     pub(super) seat: Seat,
+    /// The highest priority of the tasks that are to end.
+    worst: Option<i32>,
     /// Tasks that are to end for it.
     pub(super) ending: Vec<&'a Task>,
     /// Tasks that end already, for whatever reason.
@@ -74,11 +68,9 @@ pub(super) struct Place<'a> {
 impl Place<'_> {
     /// One where nobody has to.
     pub(super) fn free(seat: Seat) -> Self {
-        let (ending, leaving) = (Vec::new(), Vec::new());
         Self {
             seat,
-            ending,
-            leaving,
+            ..Self::default()
         }
     }
 
@@ -126,16 +118,13 @@ impl<'a> Priorities<'a> {
         self.questions = self.questions.saturating_sub(seats.len());
         let rooms = seats.into_iter().map(|seat| (seat, draft.room(seat)));
         let rooms = rooms.filter(|(_, room)| lacks_room_only(room, request));
-        let rooms = rooms
-            .filter_map(|(seat, room)| self.room_on(seat, room, request))
-            .take(COMPARED);
-        let best = rooms.min_by_key(|(worst, room)| (*worst, room.ending.len(), room.seat));
-        let best = best.map(|(_, room)| room);
+        let places = rooms.filter_map(|(seat, room)| self.room_on(seat, room, request));
+        let best = places
+            .take(COMPARED)
+            .min_by_key(|it| (it.worst, it.ending.len(), it.seat));
         // What ends for another task of this pass may be enough for both. That is known when it was written down.
-        if best
-            .as_ref()
-            .is_some_and(|room| room.leaving.iter().any(|it| self.was_asked(it)))
-        {
+        let mut leaving = best.iter().flat_map(|place| &place.leaving);
+        if leaving.any(|it| self.was_asked(it)) {
             self.is_part = true;
         } else if let Some(room) = best {
             self.left -= 1;
@@ -151,11 +140,11 @@ impl<'a> Priorities<'a> {
         id(&task.id).is_some_and(|id| self.ending.contains(&id))
     }
 
-    /// Who would make room on a node, with the highest priority of those that would end for it.
-    fn room_on(&self, seat: Seat, room: &Room, request: &Request<'_>) -> Option<(Option<i32>, Place<'a>)> {
+    /// Who would make room on a node.
+    fn room_on(&self, seat: Seat, room: &Room, request: &Request<'_>) -> Option<Place<'a>> {
         let state = self.board.state();
-        let node = Key::parse(Kind::Node, &room.node().id)?;
-        let live = state.users::<Task>(node).filter(|it| task::is_live(it));
+        let node = room.node().key()?;
+        let live = state.users::<Task>(node).filter(|it| it.is_live());
         let live = live.filter_map(|task| Some((task, spec_of(state, task)?)));
         let is_leaving = |task: &Task| task.desired() >= DesiredState::Shutdown || self.was_asked(task);
         let (leaving, mut less): (Vec<_>, Vec<_>) = live.partition(|(task, _)| is_leaving(task));
@@ -194,16 +183,11 @@ impl<'a> Priorities<'a> {
         let has_any = !leaving.is_empty() || !ending.is_empty();
         let tasks = |of: Vec<(&'a Task, _)>| of.into_iter().map(|(task, _)| task).collect();
         let fits = is_enough(&left) && has_any && ending.len() <= FOR_ONE;
-        fits.then(|| {
-            let (ending, leaving) = (tasks(ending), tasks(leaving));
-            (
-                worst,
-                Place {
-                    seat,
-                    ending,
-                    leaving,
-                },
-            )
+        fits.then(|| Place {
+            seat,
+            worst,
+            ending: tasks(ending),
+            leaving: tasks(leaving),
         })
     }
 }

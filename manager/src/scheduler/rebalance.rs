@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bulkhead_proto::wire::{DesiredState, Kind, Service, Task};
-use bulkhead_raft::state::{Key, newest};
+use bulkhead_proto::wire::{DesiredState, Service, Task};
+use bulkhead_raft::state::newest;
 
 use super::board::{Board, id};
 use super::draft::{Draft, Seat};
 use super::filter::{Request, fits};
-use crate::orchestrator::{goes_on_elsewhere, task};
+use super::volumes::has_volumes;
+use crate::orchestrator::goes_on_elsewhere;
 
 /// Moves that one plan has.
 const MOVES: usize = 1_000;
@@ -37,13 +38,7 @@ pub(crate) fn plan<'a>(
     let mut left = BTreeMap::new();
     let mut moves = Vec::new();
     for service in services {
-        moves.extend(of_service(
-            board,
-            service,
-            (&mut draft, &seats),
-            &mut left,
-            now_ms,
-        ));
+        moves.extend(of_service(board, service, &mut draft, &seats, &mut left, now_ms));
         if moves.len() >= MOVES {
             moves.truncate(MOVES);
             break;
@@ -55,39 +50,33 @@ pub(crate) fn plan<'a>(
 fn of_service<'a>(
     board: &'a Board,
     service: &'a Service,
-    (draft, seats): (&mut Draft<'_>, &[Seat]),
+    draft: &mut Draft<'_>,
+    seats: &[Seat],
     left: &mut BTreeMap<Seat, u64>,
     now_ms: i64,
 ) -> Vec<Move<'a>> {
     let movable = newest(service).filter(|spec| {
         let is_tied = spec.global || spec.pack || !spec.spread.is_empty();
-        !is_tied
-            && !service.removing
-            && goes_on_elsewhere(spec)
-            && spec.volumes.iter().all(|it| it.source.is_empty())
+        !is_tied && !service.removing && goes_on_elsewhere(spec) && !has_volumes(spec)
     });
     let request = movable.and_then(|spec| Request::new(board.state(), &service.id, spec));
-    let (Some(request), Some(key)) = (request, Key::parse(Kind::Service, &service.id)) else {
+    let Some(request) = request else {
         return Vec::new();
     };
     let number = service.versions.last().map(|it| it.number);
     let stays = |task: &&Task| {
         let is_new = Some(task.spec_version) == number;
-        is_new && task::is_live(task) && task.desired() == DesiredState::Running && task.leaves.is_empty()
+        is_new && task.is_live() && task.desired() == DesiredState::Running && task.leaves.is_empty()
     };
     let mut here: BTreeMap<Seat, Vec<&Task>> = BTreeMap::new();
-    for task in board.state().users::<Task>(key).filter(stays) {
+    for task in board.state().users_of::<Task>(service).filter(stays) {
         if let Some(seat) = id(&task.node_id).and_then(|node| draft.find(node)) {
             here.entry(seat).or_default().push(task);
         }
     }
     // Nobody new is sent there while there are others.
-    let mut full: BTreeSet<Seat> = draft
-        .known(request.service, now_ms)
-        .iter()
-        .filter(|it| it.fails)
-        .map(|it| it.seat)
-        .collect();
+    let known = draft.known(request.service, now_ms).into_iter();
+    let mut full: BTreeSet<Seat> = known.filter(|it| it.fails).map(|it| it.seat).collect();
     let mut moves = Vec::new();
     while moves.len() < MOVES {
         let load =

@@ -7,8 +7,8 @@ use prost::Message as _;
 
 use super::explain::Explanation;
 use super::placement::PLACEMENTS_PER_PASS;
+use super::refusal::Refusal;
 use super::*;
-use crate::orchestrator::task;
 
 const MIB: u64 = 1 << 20;
 
@@ -144,10 +144,7 @@ impl World {
         let service = &self.services[0];
         let spec = service.versions[0].spec.as_ref().expect("a spec");
         let board = self.board();
-        explain(
-            &board,
-            &Request::new(board.state(), &service.id, spec).expect("an id"),
-        )
+        explain(&board, &service.id, spec, None).expect("an id")
     }
 
     /// Applies one pass; how many tasks it changed.
@@ -673,7 +670,7 @@ fn place_slowly(world: &mut World) {
         let wanted = spec(task);
         let best = world.nodes.iter().filter_map(|node| {
             let on_it = || world.tasks.iter().filter(|it| it.node_id == node.id);
-            let live = || on_it().filter(|it| task::is_live(it));
+            let live = || on_it().filter(|it| it.is_live());
             let of_service = |it: &&wire::Task| it.service_id == task.service_id;
             let memory = |spec: &wire::ServiceSpec| spec.reservation.expect("said").memory_bytes;
             let held: u64 = live().map(|it| memory(&spec(it))).sum();
@@ -699,12 +696,9 @@ fn place_slowly(world: &mut World) {
                     .iter()
                     .all(|it| it.value == node.labels[0].value)
                 && ports_free;
-            let ended = on_it().filter(of_service).filter(|it| {
-                matches!(
-                    task::state(it),
-                    wire::TaskState::Failed | wire::TaskState::Rejected
-                )
-            });
+            let ended = on_it()
+                .filter(of_service)
+                .filter(|it| matches!(it.state(), wire::TaskState::Failed | wire::TaskState::Rejected));
             let rank = (
                 ended.count() >= 3,
                 live().filter(of_service).count(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bulkhead_proto::wire;
-use bulkhead_raft::state::{Key, State, Stored as _};
+use bulkhead_raft::state::State;
 use sha2::{Digest as _, Sha256};
 
 use crate::orchestrator::Step;
@@ -33,9 +33,9 @@ pub(crate) fn may_use(mount: &wire::VolumeMount, name: &str) -> bool {
     slot.is_some_and(|it| !it.is_empty() && it.bytes().all(|b| b.is_ascii_digit()))
 }
 
-/// The volumes of which it is known where they are, that a replica of this spec uses. Without a slot only those that all replicas share.
-pub(crate) fn held(state: &State, spec: &wire::ServiceSpec, slot: Option<u32>) -> Vec<Held> {
-    Volumes::of(state).held(spec, slot)
+/// Whether a spec mounts a volume that outlives its task.
+pub(super) fn has_volumes(spec: &wire::ServiceSpec) -> bool {
+    spec.volumes.iter().any(|it| !it.source.is_empty())
 }
 
 /// The names of a spec's volumes for one replica, in their order.
@@ -59,26 +59,22 @@ impl<'a> Volumes<'a> {
         Self { state, placed }
     }
 
-    fn known(&self, name: &str) -> Option<&'a wire::Volume> {
-        wire::Volume::of(self.state.by_name(wire::Kind::Volume, name)?)
-    }
-
     fn find(&self, name: &str) -> Option<&wire::Volume> {
-        self.placed.get(name).or_else(|| self.known(name))
+        self.placed.get(name).or_else(|| self.state.named(name))
     }
 
-    fn node(&self, id: &[u8]) -> Option<&'a wire::Node> {
-        self.state.one(Key::parse(wire::Kind::Node, id)?)
-    }
-
+    /// The volumes that decide where a replica of this spec runs. Without a slot only those that all replicas share.
     pub(super) fn held(&self, spec: &wire::ServiceSpec, slot: Option<u32>) -> Vec<Held> {
         let found = names(spec, slot).filter_map(|name| self.find(&name));
         let somewhere = found.filter(|it| it.removing || !it.node_id.is_empty() || it.size_bytes > 0);
-        let held = somewhere.map(|volume| Held {
-            volume: volume.name.clone(),
-            node: volume.node_id.clone(),
-            node_name: self.node(&volume.node_id).map(|node| node.name.clone()),
-            leaves: volume.removing,
+        let held = somewhere.map(|volume| {
+            let node = self.state.by_id::<wire::Node>(&volume.node_id);
+            Held {
+                volume: volume.name.clone(),
+                node: volume.node_id.clone(),
+                node_name: node.map(|node| node.name.clone()),
+                leaves: volume.removing,
+            }
         });
         held.collect()
     }
@@ -93,40 +89,27 @@ impl<'a> Volumes<'a> {
     ) -> Vec<Vec<u8>> {
         let mut ids = Vec::new();
         for name in names(spec, Some(task.slot)) {
-            let known = self.known(&name);
-            let found = self.find(&name).cloned();
+            let known = self.state.named::<wire::Volume>(&name);
             // What was planned for it as it was is planned again, should somebody remove it meanwhile.
             known.into_iter().for_each(|volume| step.unless_changed(volume));
-            let new = match found {
-                Some(volume) if !volume.node_id.is_empty() => {
-                    // Said again by each task: the step that gave it its node may be refused, and this one not.
-                    if known.is_some_and(|it| it.node_id.is_empty()) {
-                        step.replace(volume.clone());
-                    }
-                    ids.push(volume.id);
-                    continue;
-                }
-                Some(volume) => {
-                    let new = wire::Volume {
-                        node_id: node.to_vec(),
-                        ..volume
-                    };
-                    step.replace(new.clone());
-                    new
-                }
-                None => {
-                    let new = wire::Volume {
-                        id: id(task, &name),
-                        name: name.clone(),
-                        node_id: node.to_vec(),
-                        ..Default::default()
-                    };
-                    step.create(new.clone());
-                    new
-                }
-            };
-            ids.push(new.id.clone());
-            self.placed.insert(name, new);
+            let found = self.find(&name).cloned();
+            let is_new = found.is_none();
+            let mut volume = found.unwrap_or_else(|| wire::Volume {
+                id: id(task, &name),
+                name: name.clone(),
+                ..Default::default()
+            });
+            if volume.node_id.is_empty() {
+                volume.node_id = node.to_vec();
+                self.placed.insert(name, volume.clone());
+            }
+            ids.push(volume.id.clone());
+            if is_new {
+                step.create(volume);
+            } else if known.is_some_and(|it| it.node_id.is_empty()) {
+                // Said again by each task: the step that gave it its node may be refused, and this one not.
+                step.replace(volume);
+            }
         }
         ids
     }
@@ -151,7 +134,7 @@ mod tests {
     use bulkhead_raft::state::{LEVEL, create, replace};
     use prost::Message as _;
 
-    use super::super::{Board, Request, explain, plan};
+    use super::super::{Board, explain, plan};
     use super::*;
     use crate::leader::pack;
 
@@ -349,8 +332,7 @@ mod tests {
             ("leaves", "volume leaves is being removed", true),
         ] {
             let spec = spec(&[name]);
-            let request = Request::new(&state, &[9; 16], &spec).expect("an id");
-            let told = explain(&board, &request.with(held(&state, &spec, None)));
+            let told = explain(&board, &[9; 16], &spec, None).expect("an id");
             assert_eq!(told.groups[0].0[0].to_string(), why);
             assert_eq!(told.ever, ever, "{name}");
         }

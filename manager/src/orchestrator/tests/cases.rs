@@ -3,7 +3,7 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_proto::{NodeId, limits, wire};
 
-use super::super::{removal, revision, task};
+use super::super::{removal, revision};
 use super::world::{SERVICE, World, update_state};
 use crate::orchestrator::Step;
 
@@ -66,7 +66,7 @@ fn a_scale_down_ends_the_highest_slots_and_a_scale_up_uses_no_attempt_twice() {
         [DesiredState::Running, DesiredState::Remove, DesiredState::Remove]
     );
     world.run(3);
-    let ended = |task: &wire::Task| !task::is_live(task);
+    let ended = |task: &wire::Task| !task.is_live();
     assert_eq!(
         world.tasks().iter().filter(|task| ended(task)).count(),
         2,
@@ -143,7 +143,7 @@ fn a_failed_task_is_followed_after_its_delay_on_the_same_spec() {
         world.run(9);
         let head = world.head(1);
         assert_eq!(
-            (task::state(&head), head.restarts, head.attempt),
+            (head.state(), head.restarts, head.attempt),
             (TaskState::Running, restarts, restarts + 1)
         );
         world.observe(&head, TaskState::Failed);
@@ -155,7 +155,7 @@ fn a_failed_task_is_followed_after_its_delay_on_the_same_spec() {
         }
     }
     assert_eq!(
-        task::state(&world.head(1)),
+        world.head(1).state(),
         TaskState::Failed,
         "two restarts and no more"
     );
@@ -194,7 +194,7 @@ fn a_lost_node_s_tasks_run_elsewhere_at_once_and_do_not_count_as_restarts() {
         .find(|task| task.id == on_lost.id)
         .expect("kept");
     assert_eq!(
-        (task::state(&old), old.desired()),
+        (old.state(), old.desired()),
         (TaskState::Lost, DesiredState::Shutdown)
     );
     assert!(old.status.expect("one").message.starts_with("node n2 is down"));
@@ -228,7 +228,7 @@ fn a_drained_node_s_tasks_end_and_their_slots_are_filled_elsewhere() {
     assert_eq!((leaving(&world), world.tasks().len()), (2, 4), "stop first");
     world.run(5);
     assert_eq!(world.running().len(), 4);
-    let live = world.tasks().into_iter().filter(task::is_live);
+    let live = world.tasks().into_iter().filter(wire::Task::is_live);
     assert!(live.into_iter().all(|task| task.node_id == [2; 16]));
 }
 
@@ -269,7 +269,7 @@ fn a_task_leaves_a_node_that_lost_its_label() {
 fn a_node_is_removed_with_its_tasks_lost() {
     let mut world = running(2, 2);
     let mut step = Step {
-        changes: removal::of_node(&world.state, NodeId::from_bytes([2; 16]), world.now_ms),
+        changes: removal::lost_tasks(&world.state, NodeId::from_bytes([2; 16]), world.now_ms).collect(),
         ..Default::default()
     };
     step.delete(&wire::Node {
@@ -291,8 +291,8 @@ fn a_global_service_has_one_replica_on_each_node_that_it_may_run_on() {
     world.run(5);
     let nodes = |world: &World| {
         let running = world.tasks().into_iter();
-        let running = running
-            .filter(|it| task::state(it) == TaskState::Running && it.desired() == DesiredState::Running);
+        let running =
+            running.filter(|it| it.state() == TaskState::Running && it.desired() == DesiredState::Running);
         let mut nodes: Vec<u8> = running.map(|it| it.node_id[0]).collect();
         nodes.sort_unstable();
         nodes
@@ -328,7 +328,7 @@ fn a_global_service_has_one_replica_on_each_node_that_it_may_run_on() {
         .into_iter()
         .filter(|it| others.contains(&it.id))
         .collect();
-    assert!(left.len() == 2 && left.iter().all(|it| task::state(it) == TaskState::Running));
+    assert!(left.len() == 2 && left.iter().all(|it| it.state() == TaskState::Running));
 
     let crashed = left[0].clone();
     world.observe(&crashed, TaskState::Failed);

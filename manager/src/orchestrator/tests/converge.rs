@@ -6,7 +6,6 @@ use bulkhead_proto::wire::{
 };
 use proptest::prelude::*;
 
-use super::super::task;
 use super::world::World;
 use crate::leader::{Agenda, pack};
 use crate::orchestrator::Step;
@@ -83,7 +82,7 @@ fn end(world: &mut World, pick: usize, state: TaskState) {
     let live: Vec<_> = world
         .tasks()
         .into_iter()
-        .filter(|task| task::is_live(task) && !task.node_id.is_empty())
+        .filter(|task| task.is_live() && !task.node_id.is_empty())
         .collect();
     if let Some(task) = live.get(pick) {
         world.observe(task, state);
@@ -117,8 +116,7 @@ fn happen(world: &mut World, event: &Event, told: &mut Told) {
         Event::Lose(node) => world.lose(*node),
         Event::Regain(node) => world.regain(*node),
         Event::Move(pick) => {
-            let runs =
-                |it: &Task| task::state(it) == TaskState::Running && it.desired() == DesiredState::Running;
+            let runs = |it: &Task| it.state() == TaskState::Running && it.desired() == DesiredState::Running;
             let running = world.tasks().into_iter().filter(runs).nth(*pick);
             if let Some(mut moved) = running {
                 moved.leaves = "somebody asked".into();

@@ -16,7 +16,7 @@ fn an_update_replaces_one_slot_at_a_time_and_waits_for_the_monitor() {
         let stopping: Vec<_> = world
             .tasks()
             .into_iter()
-            .filter(|task| task.desired() == DesiredState::Shutdown && task::is_live(task))
+            .filter(|task| task.desired() == DesiredState::Shutdown && task.is_live())
             .collect();
         assert_eq!(stopping.len(), 1, "one at a time");
         assert_eq!(world.running().len(), 2);
@@ -154,7 +154,7 @@ fn start_first_ends_a_task_once_its_successor_stayed_up() {
         let run = world
             .tasks()
             .into_iter()
-            .filter(|it| task::state(it) == TaskState::Running);
+            .filter(|it| it.state() == TaskState::Running);
         let run = run.count();
         assert!(run >= 2, "nobody misses a replica: {:?}", world.tasks());
         together = together.max(run);
@@ -186,7 +186,7 @@ fn start_first_also_holds_for_a_node_that_is_drained() {
         world
             .tasks()
             .iter()
-            .all(|it| !task::is_live(it) || it.node_id[0] != node)
+            .all(|it| !it.is_live() || it.node_id[0] != node)
     );
 
     // With nowhere to go it stays, and not for ever.
@@ -213,17 +213,12 @@ fn a_drained_node_is_left_though_the_next_task_fails_again_and_again() {
         node.availability = wire::Availability::Drain.into()
     });
     let drained_at = world.now_ms;
-    let is_live = |world: &World| {
-        world
-            .tasks()
-            .iter()
-            .any(|it| it.id == old.id && task::is_live(it))
-    };
+    let is_live = |world: &World| world.tasks().iter().any(|it| it.id == old.id && it.is_live());
     while is_live(&world) {
         world.now_ms += 5_000;
         world.run(1);
         let next = world.head(1);
-        if next.id != old.id && task::is_live(&next) && !next.node_id.is_empty() {
+        if next.id != old.id && next.is_live() && !next.node_id.is_empty() {
             world.observe(&next, TaskState::Failed);
         }
         let longest = i64::try_from(bulkhead_proto::limits::MOVE_WAIT.as_millis()).expect("small");
@@ -250,7 +245,7 @@ fn start_first_with_a_spec_that_does_not_run_leaves_the_old_tasks_alone() {
     let run = world
         .tasks()
         .into_iter()
-        .filter(|it| task::state(it) == TaskState::Running);
+        .filter(|it| it.state() == TaskState::Running);
     assert_eq!(run.map(|it| it.id).collect::<Vec<_>>(), before);
 }
 

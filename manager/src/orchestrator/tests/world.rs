@@ -10,7 +10,8 @@ use prost::Message as _;
 use super::super::{plan, revision, task};
 use crate::leader::{Agenda, pack};
 use crate::orchestrator::{Look, Step};
-use crate::scheduler::{Board, spec_of};
+use crate::scheduler::Board;
+use crate::view::spec_of;
 
 pub(super) const SERVICE: [u8; 16] = [9; 16];
 
@@ -223,12 +224,12 @@ impl World {
     /// Every reachable worker does the next thing for each of its tasks. A spec whose user is "bad" does not run.
     pub(super) fn work(&mut self) {
         let mut reports = Vec::new();
-        for task in self.state.tasks().filter(|task| task::is_live(task)) {
+        for task in self.state.tasks().filter(|task| task.is_live()) {
             let Some(node) = task.node_id.first().filter(|node| self.reachable.contains(node)) else {
                 continue;
             };
             let bad = spec_of(&self.state, task).is_some_and(|spec| spec.user == "bad");
-            let next = match task::state(task) {
+            let next = match task.state() {
                 _ if task.desired() >= DesiredState::Shutdown => TaskState::Shutdown,
                 TaskState::Assigned if task.start_after > self.now_ms => continue,
                 TaskState::Assigned if bad && node % 2 == 0 => TaskState::Rejected,
@@ -260,9 +261,10 @@ impl World {
 
     /// (slot, version) of every task that runs and is to run.
     pub(super) fn running(&self) -> Vec<(u32, u64)> {
-        let running = self.tasks().into_iter().filter(|task| {
-            task::state(task) == TaskState::Running && task.desired() == DesiredState::Running
-        });
+        let running = self
+            .tasks()
+            .into_iter()
+            .filter(|task| task.state() == TaskState::Running && task.desired() == DesiredState::Running);
         running.map(|task| (task.slot, task.spec_version)).collect()
     }
 
@@ -279,7 +281,7 @@ impl World {
             let may_run = tasks.iter().filter(|task| !task::is_over(task)).count();
             let wanted = tasks
                 .iter()
-                .filter(|task| task::is_live(task) && task.desired() == DesiredState::Running)
+                .filter(|task| task.is_live() && task.desired() == DesiredState::Running)
                 .count();
             assert!(
                 may_run <= most && wanted <= most,
