@@ -1,5 +1,5 @@
-//! What is refused, for the audit log. A refusal changes no object, so apply cannot see it: it is noted here, gathered for
-//! a moment, and committed beside everything else; who is refused does not wait for it.
+//! Writes refusals to the audit log. A refusal changes no object, so `apply` cannot see it: it is noted here, gathered for a
+//! moment, and committed separately. The caller that was refused does not wait for that.
 //!
 //! Strangers cause these records, so they must not be able to push the others out of the log: alike ones are counted in
 //! one, and there is a budget. What is over it is counted until there is budget again. Strangers and known callers have

@@ -1,4 +1,4 @@
-//! Work that is looked for now and then, until it is to stop.
+//! Wakes background loops, periodically or at each commit, until the manager stops.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! How a manager says no.
+//! Turns errors into the gRPC statuses with which a manager refuses a call.
 
 use bulkhead_proto::Code;
 pub use bulkhead_proto::refusal::{code, refuse};

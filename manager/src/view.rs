@@ -1,4 +1,4 @@
-//! Typed looks at the replicated state: the object under an id, or nothing.
+//! Queries of the replicated state that several parts of the manager share.
 
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{

@@ -1,5 +1,5 @@
-//! A response that ends when its caller's right to it ends: so every stream closes at the commit that removes the
-//! caller's key, soon after the replica can no longer tell, and with the manager.
+//! Ends a response when its caller is no longer authorised. So every stream closes at the commit that removes the caller's
+//! key, soon after this manager's replica goes stale, and when the manager stops.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The layer: reads what the connection proved, asks [`decide`], and puts the [`Principal`] into the request.
+//! The tower layer before every service: it reads who the connection authenticated, asks [`decide`], and puts the [`Principal`] into the request.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};

@@ -21,7 +21,7 @@ pub(super) fn set_key(
     if !recovery::is_public(&request.public_key) {
         return Err(check::invalid(
             "public_key",
-            "it is no X25519 key that something can be sealed to",
+            "it is not a valid X25519 public key",
         ));
     }
     match &cluster.recovery_key {

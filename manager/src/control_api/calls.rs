@@ -1,4 +1,4 @@
-//! Who called whom, as the workers that tasks run on have counted it.
+//! Lists the calls between services: asks every worker for its counts, and adds them up.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -49,7 +49,7 @@ async fn ask(question: Question, workers: &Control) -> Result<Vec<SeenCall>, Str
         match parts.ok_or(OUT_OF_REACH)?.next().await {
             Some(Ok(part)) if part.error.is_empty() => Ok(part.calls),
             Some(Ok(part)) => Err(part.error),
-            Some(Err(_)) | None => Err("its worker broke off".to_owned()),
+            Some(Err(_)) | None => Err("the connection with its worker ended".to_owned()),
         }
     };
     let answer = timeout(ANSWER, answer).await;

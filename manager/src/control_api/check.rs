@@ -1,4 +1,4 @@
-//! What every request's fields are held against.
+//! Checks of the fields that many requests have, and the refusals of a field that fails one.
 
 use bulkhead_proto::selector::{self, NameError};
 use bulkhead_proto::wire::{Label, ServiceSpec};

@@ -193,7 +193,7 @@ pub(super) fn may_rotate(
     if let (Some(manager), false) = (behind, request.compromised) {
         return Err(Code::Unsafe.refuse(
             format!(
-                "manager {manager} has no certificate of the present root yet, and would not find back after another"
+                "manager {manager} has no certificate of the present root yet, and could not rejoin after another rotation"
             ),
             "start it and wait until it is back, or remove it: `bulkhead node rm --force`",
         ));

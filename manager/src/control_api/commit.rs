@@ -1,4 +1,4 @@
-//! Commits what a request comes to, and decides again where others were faster.
+//! Commits the plan of a request, and plans again when another change was committed first.
 
 use std::future::ready;
 

@@ -1,4 +1,4 @@
-//! What is kept as it is asked for, once it was judged. Where there is more to do, as with a secret that is sealed, a kind has a
+//! Creates objects that are checked and then stored as they were sent. A kind that needs more, like a secret that is sealed, has a
 //! method of its own.
 
 use bulkhead_proto::object::noun;

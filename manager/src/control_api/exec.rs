@@ -1,4 +1,4 @@
-//! Programs beside tasks, for operators. Who runs what, and where, is on record before it runs.
+//! Runs an operator's command beside a task, or copies the files of a volume. The audit log records who runs what, and where, before it runs.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ const NAME_CHARS: usize = 120;
 
 /// The first message of such a call: what to run, and where.
 pub(crate) async fn start(input: &mut Streaming<ExecInput>) -> Result<(ExecStart, ExecCommand), Status> {
-    let unsaid = || check::invalid("start", "the first message says what to run");
+    let unsaid = || check::invalid("start", "the first message must say what to run");
     let Ok(Ok(Some(first))) = timeout(FIRST, input.message()).await else {
         return Err(unsaid());
     };

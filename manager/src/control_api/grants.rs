@@ -1,4 +1,4 @@
-//! Grants: what of their hosts services may have, by whom, why and until when.
+//! Grants: each lets a stack or a service use a folder, a device or the network of a host, and records who allowed it, why and until when.
 
 use bulkhead_proto::grant::{OfHost, command, covers, missing};
 use bulkhead_proto::text::is_printable;
@@ -22,7 +22,7 @@ pub(super) fn create(state: &State, request: &CreateGrantRequest, now_ms: i64) -
     let asked = request.grant.clone().unwrap_or_default();
     let is_network = asked.host_network && asked.host_folder.is_empty() && !asked.read_only;
     if !is_network && (asked.host_network || !is_host_path(&asked.host_folder)) {
-        let why = "it is no plain path of a host, like /srv/media, nor the host's network alone";
+        let why = "this is no plain path of a host, like /srv/media; a grant is either for one such path or for the host's network";
         return Err(check::invalid("host folder", why));
     }
     match (&*asked.stack, &*asked.service) {
@@ -37,7 +37,10 @@ pub(super) fn create(state: &State, request: &CreateGrantRequest, now_ms: i64) -
         }
     }
     if asked.reason.chars().count() > limits::REASON_CHARS || !is_printable(&asked.reason) {
-        let why = format!("it is one line of at most {} characters", limits::REASON_CHARS);
+        let why = format!(
+            "it must be one line of at most {} characters",
+            limits::REASON_CHARS
+        );
         return Err(check::invalid("reason", &why));
     }
     let node = find_if_named::<Node>(state, &request.node)?;

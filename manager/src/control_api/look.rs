@@ -1,7 +1,7 @@
-//! What tasks see of the cluster whose service may look at it: who runs where, and by which names and ports it is called. A reverse proxy finds its
-//! sites so, and a monitoring program what it is to ask.
+//! The read-only API for tasks of services with `--cluster-api`: which services run where, and under which names and ports. A reverse proxy
+//! finds its sites this way, and a monitoring program its targets.
 //!
-//! What a service's programs are told and given is nobody else's: of its spec only what others go by is shown.
+//! A service's environment, command and secrets stay private: of its spec only the fields that others need to find it are shown.
 
 use bulkhead_proto::wire::look_server::{Look, LookServer};
 use bulkhead_proto::wire::{
@@ -102,7 +102,7 @@ impl Control {
             true => Ok(state),
             false => Err(Code::Denied.refuse(
                 "no such task of this node may look at the cluster",
-                "`service update --cluster-api` lets a service's programs",
+                "`service update --cluster-api` lets a service's programs read the cluster's state",
             )),
         }
     }

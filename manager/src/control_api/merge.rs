@@ -1,4 +1,4 @@
-//! Several logs as one, in the order of time.
+//! Merges the logs of several tasks into one stream, ordered by time.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -16,7 +16,7 @@ pub(super) fn check(network: &Network) -> Result<(), Status> {
         false => {
             return Err(check::invalid(
                 "name",
-                "a stack's network is called after it, like shop_front",
+                "the name of a stack's network begins with the stack's name, like shop_front",
             ));
         }
     }

@@ -1,4 +1,4 @@
-//! Tasks that move to nodes that have fewer, because somebody asked for it.
+//! Moves tasks to nodes that have fewer, when an operator asks for it.
 
 use std::collections::BTreeMap;
 

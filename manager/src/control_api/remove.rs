@@ -1,4 +1,4 @@
-//! What has to be over before an object can go, and what goes with it.
+//! Removes objects: refuses those that are still in use, and deletes with an object what belongs to it.
 
 use bulkhead_proto::Code;
 use bulkhead_proto::object::{KINDS, OPERATOR, noun};
@@ -26,7 +26,7 @@ pub(super) fn remove(
         Any::Node(it) if what == OPERATOR => nodes::gone(state, it, now_ms),
         Any::Node(it) => nodes::remove(state, it, request, raft, now_ms),
         it @ (Any::Cluster(_) | Any::Task(_)) => Err(Code::Invalid.refuse(
-            format!("a {} is not removed by itself", what.noun),
+            format!("a {} cannot be removed directly", what.noun),
             match it {
                 Any::Task(_) => "scale its service, or remove that",
                 _ => "`bulkhead cluster leave` takes a node out of it",

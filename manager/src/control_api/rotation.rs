@@ -1,4 +1,4 @@
-//! Changes of who signs, for which a signer outside of the cluster may have to prove something first.
+//! Begins a rotation of the root, or moves its external signer. An external signer first has to prove that it holds the key.
 
 use bulkhead_proto::wire::{MoveSignerRequest, RotateRootRequest};
 use bulkhead_raft::state::State;

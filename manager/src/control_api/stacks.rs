@@ -63,7 +63,7 @@ pub(super) fn deploy(state: &State, request: &DeployStackRequest, now_ms: i64) -
     let mut names = BTreeSet::new();
     for asked in &request.services {
         if asked.stack != request.stack || !names.insert(&asked.name) {
-            let why = format!("'{}' is not of this stack, or twice in it", asked.name);
+            let why = format!("'{}' is not of this stack, or is listed twice", asked.name);
             return Err(check::invalid("services", &why));
         }
         let old = standing.remove(&*asked.name);

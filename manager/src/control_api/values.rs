@@ -1,4 +1,4 @@
-//! What secrets and configs have in common: a value that services use under a name, and that another one can take the place of.
+//! What secrets and configs have in common: services use a value under a name, and a new value can replace it.
 //!
 //! The new one is an object of its own. The one before it keeps its value for the tasks that started with it, and the leader lets it go when
 //! there are none left ([`crate::orchestrator`]).
@@ -26,7 +26,7 @@ pub(super) fn store<T: Stored>(
     let of_registry = state.users_of::<Registry>(old).next().is_some();
     if of_registry || state.users_of::<Volume>(old).next().is_some() {
         return Err(Code::InUse.refuse(
-            "it is a registry's password or a volume's key, and no service's",
+            "this secret is a registry's password or a volume's key, so it cannot be replaced",
             "'bulkhead registry login' takes a new password; a volume keeps its key",
         ));
     }
@@ -57,7 +57,7 @@ pub(super) fn check_both(old: usize, new: usize) -> Result<(), Status> {
                 "the old and the new value have {} bytes together, and one change {ROOM} at most",
                 old + new
             ),
-            "store the new one under another name, and give the services that",
+            "store the new one under another name, and update the services to use that name",
         )),
     }
 }

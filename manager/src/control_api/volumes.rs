@@ -50,7 +50,7 @@ pub(super) fn create(
     if request.size_bytes != 0 && !sizes.contains(&request.size_bytes) {
         return Err(check::over(
             "size",
-            "a volume has 16 MiB to 16 TiB, or none set aside",
+            "the size of a volume is 16 MiB to 16 TiB, or it is left out",
         ));
     }
     let mut volume = Volume {
@@ -64,7 +64,7 @@ pub(super) fn create(
     if let Some(node) = find_if_named::<Node>(state, &request.node)? {
         if node.role() != Role::Worker {
             return Err(Code::Invalid.refuse(
-                format!("node {} is no worker, and only those have volumes", label(node)),
+                format!("node {} is no worker, and only workers have volumes", label(node)),
                 "name a worker; `bulkhead node ls` shows the roles",
             ));
         }
@@ -72,7 +72,7 @@ pub(super) fn create(
         if request.size_bytes > 0 && sizeless {
             return Err(unmet(
                 Code::Invalid,
-                format!("a volume on node {} can have no size", label(node)),
+                format!("node {} does not support volumes with a size", label(node)),
                 "name another worker; `bulkhead node inspect` shows what this one lacks",
             ));
         }

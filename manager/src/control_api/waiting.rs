@@ -1,4 +1,4 @@
-//! Who waits with a ticket that asks for approval: shown, and judged.
+//! Approves or rejects nodes that wait to join, with a ticket that requires approval.
 
 use bulkhead_identity::csr;
 use bulkhead_proto::Code;

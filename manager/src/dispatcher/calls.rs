@@ -1,4 +1,4 @@
-//! Who calls whom, as far as one node has to know, and certificates for its tasks.
+//! Computes which services the tasks of one node may call or be called by, and issues certificates for those tasks.
 //!
 //! The called service has the say: it names those that may call it. So a node hears of a service's tasks only if one of its own tasks asks
 //! for that service and is named there, and who has to hear of a change follows from the called service alone. Services that have a network in

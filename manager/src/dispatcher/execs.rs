@@ -1,5 +1,5 @@
-//! Programs beside tasks: an operator's stream and its worker's, joined here. Nothing in between reads what they carry, and
-//! each side waits for the other as if there were one stream.
+//! Joins the exec stream of an operator with that of a worker. The manager does not read what they carry, and a slow side holds
+//! the other one back as if there were one stream.
 
 use std::time::Duration;
 
@@ -144,7 +144,7 @@ pub(crate) fn holding<T>(
 /// The worker's side ended without a word about the program.
 fn lost() -> Status {
     Code::OutcomeUnknown.refuse(
-        "the connection with the task's worker ended while this ran, and this with it",
+        "the connection with the task's worker ended while the command ran, which ended the command",
         "look what it did before you try again; `bulkhead node ls` shows whether the node is up",
     )
 }

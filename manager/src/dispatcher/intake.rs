@@ -1,4 +1,4 @@
-//! What one worker may bring into the managers' log, and what it reported beyond that.
+//! Limits how many bytes one worker may write into the Raft log, and holds its reports back while it is over that limit.
 //!
 //! Each report is written and flushed on every manager, so a worker that reports without end would fill all their disks.
 //! Its reports wait then, the newest of each task in place of the one before: nothing that counts is lost, and nobody else

@@ -1,7 +1,7 @@
-//! What a worker may speak for: the tasks that it was given, and where it is reached itself.
+//! Checks that a worker speaks only about its own tasks and its own address.
 //!
-//! Pure. Whatever a worker sends up passes here first if it names something: a report, a line of a log, an address. What
-//! is another node's is refused. What a worker asks for is judged by what its tasks need, in [`super::assignments`].
+//! Pure. Whatever a worker sends up passes here first if it names something: a report, a line of a log, an address. Anything
+//! that belongs to another node is refused. What a worker asks for is judged by what its tasks need, in [`super::assignments`].
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

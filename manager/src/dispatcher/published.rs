@@ -1,4 +1,4 @@
-//! Which ports every worker answers on, and for which tasks; and where no task may call.
+//! The list that every worker gets: the published ports with the tasks behind them, and the nodes' addresses, which no task may call.
 //!
 //! It concerns all workers, so it is found once for all of them, and not for each commit: while a large service begins, each of its tasks
 //! changes it.

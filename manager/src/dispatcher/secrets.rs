@@ -1,4 +1,4 @@
-//! Secrets and configs in the clear, for the one worker that needs them.
+//! Decrypts a secret, or copies a config, for the one worker that needs it.
 
 use bulkhead_proto::SecretId;
 use bulkhead_proto::wire::{AssignedSecret, Config, Kind};

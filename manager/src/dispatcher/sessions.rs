@@ -1,4 +1,4 @@
-//! Which workers have their stream with this manager, and the logs that are asked of them.
+//! The table of the workers that have a session with this manager, and of the log and exec streams that were requested from them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

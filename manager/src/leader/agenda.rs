@@ -1,4 +1,4 @@
-//! What the leader has still to look at: the services of which something changed, and whether a task may find a node.
+//! The leader's list of work: the services that changed and have to be planned again, and whether waiting tasks may find a node now.
 //!
 //! It is found from how one state differs from the one before, so a decision costs what changed. The loop around it feeds it states
 //! and commits what it plans; whatever was not committed is planned again.

@@ -1,4 +1,4 @@
-//! What runs while this manager leads: one loop that wakes, looks at the newest state and commits what the plans want.
+//! The loop that runs while this manager leads: it wakes, reads the newest state, and commits the plans that follow from it.
 //!
 //! A wake-up carries no data, so a restart, a new leader and the normal case take one path. What a plan wants is
 //! committed only in the term it was planned in; whatever is refused or unknown is planned again from the state of

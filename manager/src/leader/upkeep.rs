@@ -1,5 +1,4 @@
-//! What the leader keeps in order beside tasks: a rotation of the root, the unlock keys, and the key ring. What their plans decide is
-//! committed, by whoever leads.
+//! The leader's work beside tasks: it commits the next step of a root rotation, of a change of the unlock key, or of a renewal of the key ring.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Which slots of a service a pass looks at, so that a change of one replica costs the same however many there are.
+//! The slots of a service that a pass has to examine, so that a change of one replica costs the same however many there are.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What the removal of a node means: for its record, its keys and its tasks.
+//! The changes that remove a node or put it into quarantine: to its record, its keys and its tasks.
 
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{self, change::Change};

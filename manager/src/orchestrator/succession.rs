@@ -1,5 +1,5 @@
-//! A secret or config that another one took the place of: the services that use it move on to the new one under their own rules for updates, and
-//! it goes when nobody uses it any more.
+//! Handles a secret or config that was replaced. The services that use it move to the new value under their own update policies, and
+//! the old one is deleted when nobody uses it any more.
 
 use std::collections::BTreeSet;
 

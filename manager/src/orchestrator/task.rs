@@ -1,4 +1,4 @@
-//! Words about one task that several plans share, and the few ways in which managers change one.
+//! The id of a task, and the few ways in which managers change a task.
 
 use bulkhead_proto::wire::{self, DesiredState, TaskState};
 use sha2::{Digest as _, Sha256};

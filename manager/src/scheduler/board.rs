@@ -1,4 +1,4 @@
-//! What every node has left and which tasks want a node, kept up to date from one state to the next.
+//! The board: the free resources of every node and the tasks that wait for a node, kept up to date from one state to the next.
 //!
 //! It follows from the state alone, so it is never replicated: whoever needs it builds it once, and lets it follow. Two states say
 //! themselves in what they differ, so nothing can be missed, and following costs what changed.

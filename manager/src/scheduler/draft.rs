@@ -1,4 +1,4 @@
-//! What the nodes have left while a pass places tasks: the board's rooms, less what the pass itself has placed.
+//! The free resources of the nodes during one pass: those on the board, less what the pass itself has placed.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;

@@ -1,4 +1,4 @@
-//! What services have of their hosts: which nodes can give it to them, as the host itself and the cluster's grants say.
+//! The filter for services that use a folder, device or network of their host: a node must offer it, and a grant must allow it there.
 
 use std::path::Path;
 

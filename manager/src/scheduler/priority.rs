@@ -1,4 +1,4 @@
-//! Room for tasks that matter more: where no node has any, tasks of a lower priority end for one of a higher.
+//! Preemption: where no node has room for a task, tasks of a lower priority are stopped for it.
 //!
 //! The task gets its node at once, so that nobody else takes what comes free there, and runs when the others have ended. How many tasks
 //! end for one, and for how many that is done in one pass, is bounded.

@@ -1,4 +1,4 @@
-//! Which tasks would be better elsewhere, as after nodes came back: nothing moves by itself, since every move is a restart.
+//! Finds tasks that would be better on another node, as after nodes came back. Tasks move only on request, since every move is a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! One node: what it is, and what its tasks hold there.
+//! One node as the scheduler sees it: its properties, and the resources that its tasks have reserved.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The room on all nodes, the least loaded first.
+//! The [`Room`] of every node, ordered by load.
 //!
 //! There is one of it, which follows the state; what a pass places is counted apart, in a [`Draft`](super::draft::Draft).
 
