@@ -1,15 +1,15 @@
 //! Queries of the replicated state that several parts of the manager share.
 
+use bulkhead_proto::NodeId;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{
-    Kind, Node, PublishMode, PublishedPort, Role as WireRole, Service, ServiceSpec, Task, Volume,
+    Kind, Node, PublishMode, PublishedPort, Role, Service, ServiceSpec, Task, Volume,
 };
-use bulkhead_proto::{NodeId, Role};
 use bulkhead_raft::state::{Key, State, newest};
 
 /// All managers, by id.
 pub fn managers(state: &State) -> impl Iterator<Item = &Node> {
-    state.nodes().filter(|node| node.role() == WireRole::Manager)
+    state.nodes().filter(|node| node.role() == Role::Manager)
 }
 
 /// The tasks that a node was given and that are still kept.
@@ -20,16 +20,6 @@ pub fn tasks_of(state: &State, node: NodeId) -> impl Iterator<Item = &Task> {
 /// The volumes that a node has.
 pub fn volumes_of(state: &State, node: NodeId) -> impl Iterator<Item = &Volume> {
     state.users(Key::new(Kind::Node, *node.as_bytes()))
-}
-
-/// The role as the wire writes it.
-pub fn wire_role(role: Role) -> WireRole {
-    role.to_wire()
-}
-
-/// The role that the wire names; none where it names none.
-pub fn role(wire: WireRole) -> Option<Role> {
-    Role::from_wire(wire)
 }
 
 /// The first port of a service that another one publishes on the same nodes. Those that are its `own` already stay its.
