@@ -11,7 +11,7 @@ use std::io;
 use std::path::Path;
 
 pub use real::RealFileSystem;
-pub use sim::{Chooser, Fault, SimFileSystem, seeded_chooser};
+pub use sim::{Chooser, Fault, SimFileSystem};
 
 /// What to do where the file is, or is not, there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -63,8 +63,6 @@ pub trait File: fmt::Debug + Send + Sync {
     /// Makes content and size durable (`fdatasync`). After an error the state of what was written is unknown, and
     /// a later success says nothing about it: stop using the file.
     fn sync_data(&self) -> io::Result<()>;
-    /// Cuts or extends (with zeros) the file.
-    fn set_len(&self, bytes: u64) -> io::Result<()>;
     /// The file's size.
     fn len(&self) -> io::Result<u64>;
     /// Whether it has no bytes.
@@ -85,16 +83,20 @@ pub fn replace_file(fs: &dyn FileSystem, path: &Path, content: &[u8]) -> io::Res
     let mut name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
     name.push(".new");
     let temporary = directory.join(name);
-    match fs.unlink(&temporary) {
-        Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
-    }
+    or_absent(fs.unlink(&temporary))?;
     let file = fs.open(&temporary, OpenMode::CreateNew)?;
     file.write_all_at(content, 0)?;
     file.sync_data()?;
     fs.rename(&temporary, path)?;
     fs.sync_directory(directory)
+}
+
+/// What is not there need not be removed.
+fn or_absent(done: io::Result<()>) -> io::Result<()> {
+    match done {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        done => done,
+    }
 }
 
 /// Reads a whole file that may have at most `limit` bytes.

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use rustix::fs::FlockOperation;
 
-use super::{File, FileSystem, Lock, OpenMode};
+use super::{File, FileSystem, Lock, OpenMode, or_absent};
 
 /// The host's file system. Symlinks are not followed in the last component of a path.
 #[derive(Debug, Clone, Copy, Default)]
@@ -29,7 +29,7 @@ impl FileSystem for RealFileSystem {
             .create_new(mode == OpenMode::CreateNew)
             .mode(0o600);
         options.custom_flags(rustix::fs::OFlags::NOFOLLOW.bits().cast_signed());
-        Ok(Box::new(RealFile(options.open(path)?)))
+        Ok(Box::new(options.open(path)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -72,47 +72,27 @@ impl FileSystem for RealFileSystem {
     fn lock(&self, directory: &Path) -> io::Result<Box<dyn Lock>> {
         let file = fs::File::open(directory)?;
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-        Ok(Box::new(RealLock { _directory: file }))
+        Ok(Box::new(file))
     }
 }
 
-/// What is not there need not be removed.
-fn or_absent(done: io::Result<()>) -> io::Result<()> {
-    match done {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        Ok(()) | Err(_) => Ok(()),
-    }
-}
-
-#[derive(Debug)]
-struct RealFile(fs::File);
-
-impl File for RealFile {
+impl File for fs::File {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.0.read_exact_at(buffer, offset)
+        FileExt::read_exact_at(self, buffer, offset)
     }
 
     fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        self.0.write_all_at(data, offset)
+        FileExt::write_all_at(self, data, offset)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
-    }
-
-    fn set_len(&self, bytes: u64) -> io::Result<()> {
-        self.0.set_len(bytes)
+        fs::File::sync_data(self)
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
+        Ok(self.metadata()?.len())
     }
 }
 
 /// The kernel lets go of an flock with its last descriptor, also when the process is killed.
-#[derive(Debug)]
-struct RealLock {
-    _directory: fs::File,
-}
-
-impl Lock for RealLock {}
+impl Lock for fs::File {}

@@ -9,7 +9,9 @@ use std::fmt;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use rustix::io::Errno;
 
 use super::{File, FileSystem, Lock, OpenMode};
 
@@ -18,20 +20,6 @@ const SECTOR_BYTES: usize = 512;
 
 /// Picks a number below its argument.
 pub type Chooser<'a> = &'a mut dyn FnMut(usize) -> usize;
-
-/// A chooser that follows a seed (SplitMix64: Steele, Lea, Flood 2014).
-pub fn seeded_chooser(seed: u64) -> impl FnMut(usize) -> usize {
-    let mut state = seed;
-    move |below| {
-        state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut mixed = state;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        mixed ^= mixed >> 31;
-        let picked = mixed % (below.max(1) as u64);
-        usize::try_from(picked).expect("below a usize")
-    }
-}
 
 /// What goes wrong with the disk from now on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -43,8 +31,6 @@ pub enum Fault {
     Full,
     /// Writes and syncs fail with EIO.
     WriteError,
-    /// Reads fail with EIO.
-    ReadError,
 }
 
 /// A disk in memory. Clones share it, so a restarted program finds what the last one left.
@@ -59,56 +45,65 @@ pub struct SimFileSystem {
 struct Disk {
     inodes: Vec<Inode>,
     directories: BTreeMap<PathBuf, Directory>,
-    locked: BTreeMap<PathBuf, u64>,
+    /// A folder is locked while its [`Handle`] lives.
+    locked: BTreeMap<PathBuf, Weak<Handle>>,
     fault: Fault,
     /// After so many more changes, this goes wrong.
     fuse: Option<(u64, Fault)>,
     capacity: Option<u64>,
-    syncs: u64,
     boots: u64,
 }
+
+/// Held by whoever has a file open or a folder locked.
+#[derive(Debug)]
+struct Handle;
+
+impl Lock for Arc<Handle> {}
 
 #[derive(Default, Clone)]
 struct Inode {
     durable: Vec<u8>,
     current: Vec<u8>,
-    pending: Vec<Pending>,
-    /// How many have it open.
-    open: usize,
-    /// It had a name, and has none any more.
-    nameless: bool,
+    /// The writes that were not synced yet.
+    pending: Vec<Write>,
+    /// Shared by all who have the file open.
+    open: Weak<Handle>,
 }
 
 #[derive(Clone)]
-enum Pending {
-    Write { offset: usize, data: Vec<u8> },
-    SetLen(usize),
+struct Write {
+    offset: usize,
+    data: Vec<u8>,
 }
 
-impl Pending {
-    fn apply(&self, content: &mut Vec<u8>) {
-        match self {
-            Pending::Write { offset, data } => write(content, *offset, data),
-            Pending::SetLen(end) => content.resize(*end, 0),
-        }
+impl Write {
+    /// Writes this part of the data into a file's content.
+    fn apply(&self, part: Range<usize>, content: &mut Vec<u8>) {
+        let (start, end) = (self.offset + part.start, self.offset + part.end);
+        content.resize(content.len().max(end), 0);
+        content[start..end].copy_from_slice(&self.data[part]);
+    }
+
+    fn whole(&self) -> Range<usize> {
+        0..self.data.len()
     }
 
     /// Whether both are writes to the same place within one sector.
-    fn replaces(&self, next: &Self) -> bool {
-        match (self, next) {
-            (
-                Pending::Write { offset, data },
-                Pending::Write {
-                    offset: next_offset,
-                    data: next_data,
-                },
-            ) => {
-                let sector = |end: usize| end / SECTOR_BYTES;
-                (offset, data.len()) == (next_offset, next_data.len())
-                    && !data.is_empty()
-                    && sector(*offset) == sector(offset + data.len() - 1)
-            }
-            _ => false,
+    fn is_replaced_by(&self, next: &Self) -> bool {
+        let within_sector = 1..=SECTOR_BYTES - self.offset % SECTOR_BYTES;
+        (self.offset, self.whole()) == (next.offset, next.whole()) && within_sector.contains(&self.data.len())
+    }
+
+    /// Which part reached the disk before it lost power: nothing, all, a head, or a tail of whole sectors.
+    fn surviving(&self, choose: Chooser<'_>) -> Option<Range<usize>> {
+        // Places inside the write where a sector ends.
+        let first = SECTOR_BYTES - self.offset % SECTOR_BYTES;
+        let cuts: Vec<usize> = (first..self.data.len()).step_by(SECTOR_BYTES).collect();
+        match choose(if cuts.is_empty() { 2 } else { 4 }) {
+            0 => None,
+            1 => Some(self.whole()),
+            2 => Some(0..cuts[choose(cuts.len())]),
+            _ => Some(cuts[choose(cuts.len())]..self.data.len()),
         }
     }
 }
@@ -120,31 +115,20 @@ struct Directory {
     pending: Vec<NameChange>,
 }
 
+/// A creation, a removal, or both in one step: a rename.
 #[derive(Clone)]
-enum NameChange {
-    Link { name: String, inode: usize },
-    Unlink { name: String },
-    Rename { from: String, to: String, inode: usize },
+struct NameChange {
+    inode: usize,
+    from: Option<String>,
+    to: Option<String>,
 }
 
 impl NameChange {
-    /// The file that has a name by it.
-    fn inode(&self) -> Option<usize> {
-        match self {
-            NameChange::Link { inode, .. } | NameChange::Rename { inode, .. } => Some(*inode),
-            NameChange::Unlink { .. } => None,
-        }
-    }
-
     fn apply(&self, names: &mut BTreeMap<String, usize>) {
-        match self {
-            NameChange::Link { name, inode } => drop(names.insert(name.clone(), *inode)),
-            NameChange::Unlink { name } => drop(names.remove(name)),
-            NameChange::Rename { from, to, inode } => {
-                names.remove(from);
-                names.insert(to.clone(), *inode);
-            }
+        if let Some(from) = &self.from {
+            names.remove(from);
         }
+        names.extend(self.to.clone().map(|to| (to, self.inode)));
     }
 }
 
@@ -161,9 +145,7 @@ impl SimFileSystem {
     }
 
     fn disk(&self) -> MutexGuard<'_, Disk> {
-        self.disk
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The disk, unless the program's life is over that has it: a dead program's writes go nowhere.
@@ -171,51 +153,37 @@ impl SimFileSystem {
         let disk = self.disk();
         match self.boot.is_none_or(|boot| boot == disk.boots) {
             true => Ok(disk),
-            false => Err(rustix::io::Errno::STALE.into()),
+            false => Err(Errno::STALE.into()),
         }
     }
 
     /// For a program that begins now.
     pub fn mounted(&self) -> Self {
-        self.during(self.disk().boots)
-    }
-
-    fn during(&self, boot: u64) -> Self {
         Self {
             disk: self.disk.clone(),
-            boot: Some(boot),
+            boot: Some(self.disk().boots),
         }
     }
 
     /// Loses power: of what was not synced, the chooser's part stays. Open files and locks of before are dead.
     pub fn crash(&self, choose: Chooser<'_>) {
         let mut disk = self.disk();
+        disk.reclaim();
         for inode in &mut disk.inodes {
             inode.crash(choose);
         }
         for directory in disk.directories.values_mut() {
-            let mut names = std::mem::take(&mut directory.durable);
-            for change in directory.pending.drain(..) {
-                if choose(2) == 1 {
-                    change.apply(&mut names);
-                }
+            for change in directory.pending.drain(..).filter(|_| choose(2) == 1) {
+                change.apply(&mut directory.durable);
             }
-            directory.durable = names.clone();
-            directory.current = names;
+            directory.current = directory.durable.clone();
         }
-        disk.locked.clear();
-        disk.boots += 1;
-        disk.fault = Fault::None;
-        disk.fuse = None;
+        disk.end_program();
     }
 
     /// Ends the program that has it open. What it wrote stays as it was with the system: there, and durable or not.
     pub fn kill(&self) {
-        let mut disk = self.disk();
-        disk.locked.clear();
-        disk.boots += 1;
-        disk.fault = Fault::None;
-        disk.fuse = None;
+        self.disk().end_program();
     }
 
     /// Sets what goes wrong from now on; a crash ends it.
@@ -245,11 +213,6 @@ impl SimFileSystem {
         self.disk().capacity = bytes;
     }
 
-    /// How many file syncs there were: what group commit is measured by.
-    pub fn syncs(&self) -> u64 {
-        self.disk().syncs
-    }
-
     /// Flips one bit of a file, durably, as a decaying disk does.
     ///
     /// # Errors
@@ -267,111 +230,75 @@ impl SimFileSystem {
 }
 
 impl Inode {
-    fn reclaim(&mut self) {
-        if self.nameless && self.open == 0 {
-            (self.durable, self.current, self.pending) = Default::default();
-        }
-    }
-
-    /// Any subset of the unsynced writes, each cut to a range of whole sectors, in any size between.
+    /// Keeps any subset of the unsynced writes, each cut to a range of whole sectors, in any size between.
     fn crash(&mut self, choose: Chooser<'_>) {
-        let mut kept = std::mem::take(&mut self.durable);
-        let pending = std::mem::take(&mut self.pending);
-        for same in pending.chunk_by(Pending::replaces) {
-            // Of writes to the same place within a sector, which was the last to arrive is all that matters.
-            let Some(pending) = (match same {
-                [one] => Some(one.clone()),
+        for same in std::mem::take(&mut self.pending).chunk_by(Write::is_replaced_by) {
+            let survivor = match same {
+                [one] => one.surviving(choose).map(|part| (one, part)),
+                // Of writes to the same place within a sector, which was the last to arrive is all that matters.
                 many => choose(many.len() + 1)
                     .checked_sub(1)
-                    .map(|last| many[last].clone()),
-            }) else {
-                continue;
+                    .map(|last| (&many[last], many[last].whole())),
             };
-            if same.len() > 1 {
-                if let Pending::Write { offset, data } = pending {
-                    write(&mut kept, offset, &data);
-                }
-                continue;
-            }
-            match pending {
-                Pending::Write { offset, data } => {
-                    if let Some(range) = surviving(offset, data.len(), choose) {
-                        write(&mut kept, offset + range.start, &data[range]);
-                    }
-                }
-                Pending::SetLen(bytes) => {
-                    if choose(2) == 1 {
-                        kept.resize(bytes, 0);
-                    }
-                }
+            if let Some((write, part)) = survivor {
+                write.apply(part, &mut self.durable);
             }
         }
-        self.durable = kept.clone();
-        self.current = kept;
+        self.current = self.durable.clone();
     }
-}
-
-/// Which part of a write of `bytes` at `offset` reached the disk: nothing, all, a head, or a tail of whole sectors.
-fn surviving(offset: usize, bytes: usize, choose: Chooser<'_>) -> Option<Range<usize>> {
-    // Places inside the write where a sector ends.
-    let first = SECTOR_BYTES - offset % SECTOR_BYTES;
-    let cuts: Vec<usize> = (first..bytes).step_by(SECTOR_BYTES).collect();
-    match choose(if cuts.is_empty() { 2 } else { 4 }) {
-        0 => None,
-        1 => Some(0..bytes),
-        2 => Some(0..cuts[choose(cuts.len())]),
-        _ => Some(cuts[choose(cuts.len())]..bytes),
-    }
-}
-
-fn write(content: &mut Vec<u8>, offset: usize, data: &[u8]) {
-    let end = offset + data.len();
-    if content.len() < end {
-        content.resize(end, 0);
-    }
-    content[offset..end].copy_from_slice(data);
 }
 
 impl Disk {
+    fn end_program(&mut self) {
+        self.locked.clear();
+        self.boots += 1;
+        self.fault = Fault::None;
+        self.fuse = None;
+    }
+
     fn directory(&mut self, path: &Path) -> io::Result<&mut Directory> {
-        self.directories
-            .get_mut(path)
-            .ok_or_else(|| io::ErrorKind::NotFound.into())
+        Ok(self.directories.get_mut(path).ok_or(io::ErrorKind::NotFound)?)
     }
 
     fn find(&mut self, path: &Path) -> io::Result<usize> {
-        let (parent, name) = split(path)?;
-        self.directory(&parent)?
-            .current
-            .get(&name)
-            .copied()
-            .ok_or_else(|| io::ErrorKind::NotFound.into())
+        let names = &self.directory(parent(path)?)?.current;
+        Ok(*names.get(&name(path)?).ok_or(io::ErrorKind::NotFound)?)
     }
 
-    fn change_name(&mut self, parent: &Path, change: NameChange) -> io::Result<()> {
+    /// Takes a name from a file, gives it one, or both.
+    fn change_name(&mut self, inode: usize, from: Option<&Path>, to: Option<&Path>) -> io::Result<()> {
         self.check_write(0)?;
-        let directory = self.directory(parent)?;
+        let directory = self.directory(parent(from.or(to).ok_or(io::ErrorKind::InvalidInput)?)?)?;
+        let (from, to) = (from.map(name).transpose()?, to.map(name).transpose()?);
+        let change = NameChange { inode, from, to };
         change.apply(&mut directory.current);
         directory.pending.push(change);
         Ok(())
     }
 
-    /// Gives back the space of files that have no name, not after a crash either, once nobody has them open.
+    /// Gives back the space of files that nobody has open and that have no name, not after a crash either.
     fn reclaim(&mut self) {
-        let named = |directory: &Directory| -> Vec<usize> {
-            let pending = directory.pending.iter().filter_map(NameChange::inode);
-            let names = directory.durable.values().chain(directory.current.values());
-            names.copied().chain(pending).collect()
-        };
-        let named: BTreeSet<usize> = self.directories.values().flat_map(named).collect();
+        let mut named: BTreeSet<usize> = BTreeSet::new();
+        for directory in self.directories.values() {
+            named.extend(directory.durable.values());
+            named.extend(directory.pending.iter().map(|change| change.inode));
+        }
         for (at, inode) in self.inodes.iter_mut().enumerate() {
-            inode.nameless = !named.contains(&at);
-            inode.reclaim();
+            if !named.contains(&at) && inode.open.strong_count() == 0 {
+                *inode = Inode::default();
+            }
         }
     }
 
-    fn used(&self) -> u64 {
-        self.inodes.iter().map(|inode| inode.current.len() as u64).sum()
+    fn free_bytes(&mut self) -> u64 {
+        if self.fault == Fault::Full {
+            return 0;
+        }
+        let Some(capacity) = self.capacity else {
+            return u64::MAX;
+        };
+        self.reclaim();
+        capacity.saturating_sub(self.inodes.iter().map(|inode| inode.current.len() as u64).sum())
     }
 
     fn check_write(&mut self, growth: u64) -> io::Result<()> {
@@ -380,25 +307,22 @@ impl Disk {
             Some((left, _)) => *left -= 1,
             None => {}
         }
-        let full = self
-            .capacity
-            .is_some_and(|capacity| growth > 0 && self.used() + growth > capacity);
+        let too_much = growth > self.free_bytes();
         match self.fault {
-            Fault::WriteError => Err(rustix::io::Errno::IO.into()),
-            Fault::Full if growth > 0 => Err(rustix::io::Errno::NOSPC.into()),
-            _ if full => Err(rustix::io::Errno::NOSPC.into()),
+            Fault::WriteError => Err(Errno::IO.into()),
+            _ if too_much => Err(Errno::NOSPC.into()),
             _ => Ok(()),
         }
     }
 }
 
-fn split(path: &Path) -> io::Result<(PathBuf, String)> {
-    let parent = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    let name = path
-        .file_name()
-        .and_then(|name| name.to_str())
-        .ok_or(io::ErrorKind::InvalidInput)?;
-    Ok((parent.to_owned(), name.to_owned()))
+fn parent(path: &Path) -> io::Result<&Path> {
+    Ok(path.parent().ok_or(io::ErrorKind::InvalidInput)?)
+}
+
+fn name(path: &Path) -> io::Result<String> {
+    let name = path.file_name().and_then(|name| name.to_str());
+    Ok(name.ok_or(io::ErrorKind::InvalidInput)?.to_owned())
 }
 
 impl FileSystem for SimFileSystem {
@@ -409,22 +333,28 @@ impl FileSystem for SimFileSystem {
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>> {
         let mut disk = self.alive()?;
-        let boot = disk.boots;
         let inode = match (disk.find(path), mode) {
             (Ok(_), OpenMode::CreateNew) => return Err(io::ErrorKind::AlreadyExists.into()),
             (Ok(inode), _) => inode,
             (Err(error), OpenMode::CreateNew) if error.kind() == io::ErrorKind::NotFound => {
-                let (parent, name) = split(path)?;
                 let inode = disk.inodes.len();
-                disk.change_name(&parent, NameChange::Link { name, inode })?;
+                disk.change_name(inode, None, Some(path))?;
                 disk.inodes.push(Inode::default());
                 inode
             }
             (Err(error), _) => return Err(error),
         };
-        disk.inodes[inode].open += 1;
+        let handle = disk.inodes[inode]
+            .open
+            .upgrade()
+            .unwrap_or_else(|| Arc::new(Handle));
+        disk.inodes[inode].open = Arc::downgrade(&handle);
         Ok(Box::new(SimFile {
-            system: self.during(boot),
+            system: Self {
+                disk: self.disk.clone(),
+                boot: Some(disk.boots),
+            },
+            _handle: handle,
             inode,
             writable: mode != OpenMode::Read,
         }))
@@ -433,25 +363,22 @@ impl FileSystem for SimFileSystem {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut disk = self.alive()?;
         let inode = disk.find(from)?;
-        let ((from_parent, from), (to_parent, to)) = (split(from)?, split(to)?);
-        if from_parent != to_parent {
+        if from.parent() != to.parent() {
             return Err(io::ErrorKind::CrossesDevices.into()); // we never do; a crash in between would need its own rules
         }
-        disk.change_name(&from_parent, NameChange::Rename { from, to, inode })
+        disk.change_name(inode, Some(from), Some(to))
     }
 
     fn unlink(&self, path: &Path) -> io::Result<()> {
         let mut disk = self.alive()?;
-        disk.find(path)?;
-        let (parent, name) = split(path)?;
-        disk.change_name(&parent, NameChange::Unlink { name })
+        let inode = disk.find(path)?;
+        disk.change_name(inode, Some(path), None)
     }
 
     /// At once durable: nothing that is done to whole folders is relied on after a crash.
     fn remove_folder(&self, folder: &Path) -> io::Result<()> {
-        self.alive()?
-            .directories
-            .retain(|path, _| !path.starts_with(folder));
+        let mut disk = self.alive()?;
+        disk.directories.retain(|path, _| !path.starts_with(folder));
         Ok(())
     }
 
@@ -465,92 +392,42 @@ impl FileSystem for SimFileSystem {
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<String>> {
-        Ok(self
-            .alive()?
-            .directory(directory)?
-            .current
-            .keys()
-            .cloned()
-            .collect())
+        let mut disk = self.alive()?;
+        Ok(disk.directory(directory)?.current.keys().cloned().collect())
     }
 
     fn sync_directory(&self, directory: &Path) -> io::Result<()> {
         let mut disk = self.alive()?;
         disk.check_write(0)?;
         let directory = disk.directory(directory)?;
-        let mut changes = directory.pending.drain(..);
-        let loses_names = changes.any(|it| !matches!(it, NameChange::Link { .. }));
-        drop(changes);
+        directory.pending.clear();
         directory.durable = directory.current.clone();
-        if loses_names {
-            disk.reclaim();
-        }
+        disk.reclaim();
         Ok(())
     }
 
     fn free_bytes(&self, _path: &Path) -> io::Result<u64> {
-        let disk = self.alive()?;
-        Ok(match (disk.fault, disk.capacity) {
-            (Fault::Full, _) => 0,
-            (_, Some(capacity)) => capacity.saturating_sub(disk.used()),
-            (_, None) => u64::MAX,
-        })
+        Ok(self.alive()?.free_bytes())
     }
 
     fn lock(&self, directory: &Path) -> io::Result<Box<dyn Lock>> {
         let mut disk = self.alive()?;
-        let boot = disk.boots;
-        if disk.locked.contains_key(directory) {
+        let holder = disk.locked.entry(directory.to_owned()).or_default();
+        if holder.strong_count() > 0 {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        disk.locked.insert(directory.to_owned(), boot);
-        Ok(Box::new(SimLock {
-            system: self.during(boot),
-            directory: directory.to_owned(),
-        }))
+        let handle = Arc::new(Handle);
+        *holder = Arc::downgrade(&handle);
+        Ok(Box::new(handle))
     }
 }
 
+#[derive(Debug)]
 struct SimFile {
     system: SimFileSystem,
+    _handle: Arc<Handle>,
     inode: usize,
     writable: bool,
-}
-
-impl fmt::Debug for SimFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SimFile")
-            .field("inode", &self.inode)
-            .finish_non_exhaustive()
-    }
-}
-
-impl SimFile {
-    fn change(&self, pending: Pending) -> io::Result<()> {
-        let mut disk = self.system.alive()?;
-        if !self.writable {
-            return Err(rustix::io::Errno::BADF.into());
-        }
-        let bytes = disk.inodes[self.inode].current.len();
-        let end = match &pending {
-            Pending::Write { offset, data } => offset + data.len(),
-            Pending::SetLen(end) => *end,
-        };
-        disk.check_write(end.saturating_sub(bytes) as u64)?;
-        let inode = &mut disk.inodes[self.inode];
-        pending.apply(&mut inode.current);
-        inode.pending.push(pending);
-        Ok(())
-    }
-}
-
-impl Drop for SimFile {
-    fn drop(&mut self) {
-        let mut disk = self.system.disk();
-        let inode = &mut disk.inodes[self.inode];
-        inode.open -= 1;
-        inode.reclaim();
-    }
 }
 
 fn index(offset: u64) -> io::Result<usize> {
@@ -559,63 +436,37 @@ fn index(offset: u64) -> io::Result<usize> {
 
 impl File for SimFile {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let disk = self.system.alive()?;
-        if disk.fault == Fault::ReadError {
-            return Err(rustix::io::Errno::IO.into());
-        }
-        let from = index(offset)?;
+        let (disk, from) = (self.system.alive()?, index(offset)?);
         let content = disk.inodes[self.inode].current.get(from..from + buffer.len());
         buffer.copy_from_slice(content.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
     fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        self.change(Pending::Write {
-            offset: index(offset)?,
-            data: data.to_vec(),
-        })
+        let mut disk = self.system.alive()?;
+        if !self.writable {
+            return Err(Errno::BADF.into());
+        }
+        let (offset, data) = (index(offset)?, data.to_vec());
+        let growth = (offset + data.len()).saturating_sub(disk.inodes[self.inode].current.len());
+        disk.check_write(growth as u64)?;
+        let (inode, write) = (&mut disk.inodes[self.inode], Write { offset, data });
+        write.apply(write.whole(), &mut inode.current);
+        inode.pending.push(write);
+        Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
         let mut disk = self.system.alive()?;
         disk.check_write(0)?;
-        disk.syncs += 1;
         let inode = &mut disk.inodes[self.inode];
-        for pending in inode.pending.drain(..) {
-            pending.apply(&mut inode.durable);
+        for write in inode.pending.drain(..) {
+            write.apply(write.whole(), &mut inode.durable);
         }
         Ok(())
     }
 
-    fn set_len(&self, bytes: u64) -> io::Result<()> {
-        self.change(Pending::SetLen(index(bytes)?))
-    }
-
     fn len(&self) -> io::Result<u64> {
         Ok(self.system.alive()?.inodes[self.inode].current.len() as u64)
-    }
-}
-
-struct SimLock {
-    system: SimFileSystem,
-    directory: PathBuf,
-}
-
-impl fmt::Debug for SimLock {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SimLock")
-            .field("directory", &self.directory)
-            .finish_non_exhaustive()
-    }
-}
-
-impl Lock for SimLock {}
-
-impl Drop for SimLock {
-    fn drop(&mut self) {
-        let mut disk = self.system.disk();
-        if disk.locked.get(&self.directory) == self.system.boot.as_ref() {
-            disk.locked.remove(&self.directory);
-        }
     }
 }

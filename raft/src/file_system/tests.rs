@@ -33,6 +33,20 @@ impl EveryChoice {
     }
 }
 
+/// A chooser that follows a seed (SplitMix64: Steele, Lea, Flood 2014).
+pub(crate) fn seeded_chooser(seed: u64) -> impl FnMut(usize) -> usize {
+    let mut state = seed;
+    move |below| {
+        state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mut mixed = state;
+        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        mixed ^= mixed >> 31;
+        let picked = mixed % (below.max(1) as u64);
+        usize::try_from(picked).expect("below a usize")
+    }
+}
+
 fn store() -> PathBuf {
     PathBuf::from("/store")
 }
@@ -202,8 +216,7 @@ fn both_systems_agree_on_what_a_store_relies_on() {
         );
         let short = file.read_exact_at(&mut [0; 9], 0).expect_err("too short");
         assert_eq!(short.kind(), io::ErrorKind::UnexpectedEof);
-        file.set_len(4).expect("a cut");
-        assert_eq!(file.len().expect("a size"), 4);
+        assert_eq!(file.len().expect("a size"), 8);
         replace_file(fs, &path, b"new").expect("a replacement");
         replace_file(fs, &path, b"newer").expect("another");
         assert_eq!(fs.list(&folder).expect("names"), ["a"]);

@@ -7,7 +7,7 @@ use prost::Message as _;
 use super::*;
 use crate::encryption::Sealing;
 use crate::file_system::tests::EveryChoice;
-use crate::file_system::{Fault, FileSystem as _, SimFileSystem, read_file};
+use crate::file_system::{Fault, FileSystem as _, SimFileSystem, read_file, replace_file};
 use crate::log_store::tests::{folder, sealing, store};
 use crate::type_config::{Member, Membership, StoredMembership, log_id};
 
@@ -120,8 +120,8 @@ fn every_flipped_byte_and_every_cut_is_noticed() {
         assert_eq!(error.kind(), io::ErrorKind::InvalidData, "byte {at}");
         assert!(error.to_string().contains("the snapshot is damaged"), "{error}");
         let copy = fs.fork();
-        let file = copy.open(&path, OpenMode::Write).expect("a file");
-        file.set_len(at).expect("a cut");
+        let cut = &content[..usize::try_from(at).expect("small")];
+        replace_file(&copy, &path, cut).expect("a cut");
         assert!(on(&copy).load_snapshot().is_err(), "cut at {at}");
     }
 }

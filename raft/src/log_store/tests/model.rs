@@ -10,7 +10,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::encryption::{Frame, Part};
-use crate::file_system::{Fault, seeded_chooser};
+use crate::file_system::Fault;
+use crate::file_system::tests::seeded_chooser;
 
 /// What a test does to a log.
 #[derive(Debug, Clone, Copy)]
