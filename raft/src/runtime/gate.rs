@@ -1,7 +1,7 @@
 //! A gate in front of a replica's tasks: while it is closed none of them runs and time goes by, as under SIGSTOP. Only
 //! simulations have one.
 
-use std::future::{Future, poll_fn};
+use std::future::{Future, poll_fn, ready};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
@@ -59,11 +59,7 @@ impl Gate {
 
     /// Waits until it is open.
     pub async fn passes(self) {
-        poll_fn(|context| match self.admits(context) {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
-        })
-        .await;
+        self.hold(ready(())).await;
     }
 
     /// Runs a future, and every task that consensus spawns from it, behind this gate.

@@ -102,10 +102,7 @@ impl AsyncRuntime for Runtime {
         Self(TokioRuntime::new(threads))
     }
 
-    fn block_on<F, T>(&mut self, future: F) -> T
-    where
-        F: Future<Output = T>,
-    {
+    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
         self.0.block_on(future)
     }
 
@@ -139,9 +136,7 @@ impl Blocking {
     ) -> io::Result<T> {
         match self {
             Self::Inline => work(),
-            Self::Threads => tokio::task::spawn_blocking(work)
-                .await
-                .map_err(io::Error::other)?,
+            Self::Threads => Runtime::spawn_blocking(work).await?,
         }
     }
 }

@@ -14,7 +14,7 @@ use tokio::sync::{Notify, watch};
 pub struct OrderedWatch;
 
 /// Wakes whoever waits when the last sender went. Declared after the sender: by then that is gone.
-#[derive(Clone)]
+#[derive(Clone, Debug, Default)]
 struct WakeAtEnd(Arc<Notify>);
 
 impl Drop for WakeAtEnd {
@@ -24,27 +24,17 @@ impl Drop for WakeAtEnd {
 }
 
 /// Sets the value.
+#[derive(Debug)]
 pub struct Sender<T> {
     value: watch::Sender<T>,
     wake: WakeAtEnd,
 }
 
 /// Sees the value, and waits for the next.
+#[derive(Debug)]
 pub struct Receiver<T> {
     value: watch::Receiver<T>,
     wake: Arc<Notify>,
-}
-
-impl<T> std::fmt::Debug for Sender<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Sender")
-    }
-}
-
-impl<T> std::fmt::Debug for Receiver<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Receiver")
-    }
 }
 
 impl<T> Clone for Sender<T> {
@@ -71,26 +61,19 @@ impl Watch for OrderedWatch {
     type Ref<'a, T: Send + 'a> = watch::Ref<'a, T>;
 
     fn channel<T: Send + Sync>(init: T) -> (Sender<T>, Receiver<T>) {
-        let (sender, receiver) = watch::channel(init);
-        let wake = Arc::new(Notify::new());
-        let sender = Sender {
-            value: sender,
-            wake: WakeAtEnd(wake.clone()),
-        };
-        (
-            sender,
-            Receiver {
-                value: receiver,
-                wake,
-            },
-        )
+        let sender = Sender::new(init);
+        let receiver = sender.subscribe();
+        (sender, receiver)
     }
 }
 
 impl<T: Send + Sync> Sender<T> {
     /// With this value first, and nobody who looks yet.
     pub fn new(init: T) -> Self {
-        OrderedWatch::channel(init).0
+        Self {
+            value: watch::Sender::new(init),
+            wake: WakeAtEnd::default(),
+        }
     }
 
     /// Sets the value, whoever looks; gives the one before.
