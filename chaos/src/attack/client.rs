@@ -5,7 +5,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_identity::store::KeyFile;
 use bulkhead_identity::{Credentials, Key};
 use hyper_util::rt::TokioIo;
 use rustls::client::Resumption;
@@ -26,51 +25,35 @@ use super::refusal::Refusal;
 /// A manager that says nothing for this long does not answer.
 const PATIENCE: Duration = Duration::from_secs(5);
 
+type Connection = BufReader<TlsStream<TcpStream>>;
+
 /// A key with the certificates that are shown with it.
 #[derive(Clone, Debug)]
-pub(super) struct Stolen {
-    key: Key,
-    chain: Vec<CertificateDer<'static>>,
-}
+pub(super) struct Stolen(CertifiedKey);
 
 impl Stolen {
     pub(super) fn new(key: Key, certificate: Vec<u8>) -> Self {
-        Self {
-            key,
-            chain: vec![certificate.into()],
-        }
+        Self(CertifiedKey::new(vec![certificate.into()], Arc::new(key)))
     }
-}
 
-impl From<&Credentials> for Stolen {
-    fn from(credentials: &Credentials) -> Self {
-        let own = credentials.certificate.der().to_vec();
-        let chain = std::iter::once(own).chain(credentials.chain.iter().cloned());
-        Self {
-            key: credentials.key.clone(),
-            chain: chain.map(CertificateDer::from).collect(),
-        }
-    }
-}
-
-impl From<&KeyFile> for Stolen {
-    fn from(file: &KeyFile) -> Self {
-        Self::from(&*file.credentials)
+    pub(super) fn of(credentials: &Credentials) -> Self {
+        let mut stolen = Self::new(credentials.key.clone(), credentials.certificate.der().to_vec());
+        let chain = credentials.chain.iter().cloned();
+        stolen.0.cert.extend(chain.map(CertificateDer::from));
+        stolen
     }
 }
 
 /// A connection on which nothing was said yet.
-pub(super) async fn handshake(
-    address: &str,
-    shown: Option<&Stolen>,
-) -> Result<BufReader<TlsStream<TcpStream>>, Refusal> {
+pub(super) async fn handshake(address: &str, shown: Option<&Stolen>) -> Result<Connection, Refusal> {
     let name = ServerName::try_from("manager").expect("a DNS name");
     let connected = async {
-        let tcp = TcpStream::connect(address).await?;
-        let tls = TlsConnector::from(Arc::new(config(shown)))
-            .connect(name, tcp)
-            .await?;
-        let mut tls = BufReader::new(tls);
+        let connector = TlsConnector::from(Arc::new(config(shown)));
+        let mut tls = BufReader::new(
+            connector
+                .connect(name, TcpStream::connect(address).await?)
+                .await?,
+        );
         // In TLS 1.3 the client is done first: that its certificate is refused comes in place of HTTP/2's first frame.
         match tls.fill_buf().await?.is_empty() {
             true => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -103,10 +86,7 @@ fn config(shown: Option<&Stolen>) -> ClientConfig {
         .with_custom_certificate_verifier(Arc::new(Anybody));
     let mut config = match shown {
         None => config.with_no_client_auth(),
-        Some(stolen) => {
-            let certified = CertifiedKey::new(stolen.chain.clone(), Arc::new(stolen.key.clone()));
-            config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
-        }
+        Some(Stolen(key)) => config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone()))),
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
     config.resumption = Resumption::disabled();
@@ -201,7 +181,7 @@ mod tests {
         let serves = tokio::spawn(serves);
         let mut shown = Vec::new();
         for stolen in [None, Some(&root), Some(&other)] {
-            let stolen = stolen.map(|root| Stolen::from(&manager(root)));
+            let stolen = stolen.map(|root| Stolen::of(&manager(root)));
             shown.push(handshake(&address, stolen.as_ref()).await.map(drop));
         }
         let unknown = Refusal::Alert(AlertDescription::UnknownCA);

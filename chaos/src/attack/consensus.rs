@@ -5,14 +5,17 @@ use bulkhead_identity::csr::public_key;
 use bulkhead_identity::store::KeyFile;
 use bulkhead_identity::{Key, Subject};
 use bulkhead_lab::client::{new_id, until};
-use bulkhead_proto::wire::{Kind, ListRequest, Listed, Role as WireRole, StoreMark, Ticket, Transaction};
+use bulkhead_proto::wire::{
+    AppendEntries, EntryId, Kind, ListRequest, Listed, LogEntry, MemberStatus, Role as WireRole, StoreMark,
+    Ticket, Transaction,
+};
 use bulkhead_proto::{NodeId, Role};
 use bulkhead_raft::state::{LEVEL, create};
 use prost::Message as _;
 
 use super::client::Stolen;
-use super::ground::{Ground, WAIT, now_ms};
-use super::raft::{Append, Candidacy, Entry, EntryId, Member, Speaker, Vote};
+use super::ground::{Ground, WAIT, key_file, now_ms};
+use super::raft::Speaker;
 use super::refusal::Refusal;
 use super::{Outcome, Played};
 
@@ -27,48 +30,19 @@ type Who = fn(&Ground) -> anyhow::Result<Speaker>;
 
 /// A manager that is one no more asks for votes, with each of the keys that it had.
 pub(super) async fn former_manager_leads(ground: &mut Ground) -> Played {
-    match last_key_leads(ground).await? {
-        Outcome::Refused(_) => {
-            let before = stranger(&ground.loot.former_manager[1])?;
-            lead(ground, &before).await
-        }
+    match leads(ground, last_key).await? {
+        Outcome::Refused(_) => leads(ground, |ground| stranger(&ground.loot.former_manager[1])).await,
         through @ Outcome::GotThrough(_) => Ok(through),
     }
-}
-
-/// The same with the key alone that it had last.
-pub(super) async fn last_key_leads(ground: &mut Ground) -> Played {
-    let last = stranger(&ground.loot.former_manager[0])?;
-    lead(ground, &last).await
-}
-
-/// So does whoever has an old copy of a manager's key file.
-pub(super) async fn old_copy_leads(ground: &mut Ground) -> Played {
-    let speaker = stranger(&ground.loot.superseded)?;
-    lead(ground, &speaker).await
-}
-
-/// So does whoever has the key of a root that was rotated away, as a manager that never was.
-pub(super) async fn forged_manager_leads(ground: &mut Ground) -> Played {
-    let speaker = forged(ground)?;
-    lead(ground, &speaker).await
 }
 
 /// A vote in the last term that there is: none can follow it.
 pub(super) async fn last_term(ground: &mut Ground, who: Who) -> Played {
     control(ground).await?;
     let speaker = who(ground)?;
-    let asked = Candidacy {
-        vote: vote(u64::MAX, &speaker),
-        last: Some(EntryId {
-            term: u64::MAX,
-            index: u64::MAX,
-        }),
-        transfer: true,
-    };
     let mut said = Vec::new();
     for member in others(ground, &speaker).await? {
-        said.push(speaker.vote(&member, asked).await.map(drop));
+        said.push(speaker.vote(&member, u64::MAX, u64::MAX).await.map(drop));
     }
     Ok(Outcome::of_each(said))
 }
@@ -78,8 +52,8 @@ pub(super) async fn invented_marks(ground: &mut Ground, who: Who) -> Played {
     control(ground).await?;
     let speaker = who(ground)?;
     let members = others(ground, &speaker).await?;
-    let mark = |member: &Member| StoreMark {
-        member: member.id,
+    let mark = |member: &MemberStatus| StoreMark {
+        member: member.member_id,
         vote_term: u64::MAX / 2,
         last_term: u64::MAX / 2,
         last_index: u64::MAX / 2,
@@ -89,15 +63,24 @@ pub(super) async fn invented_marks(ground: &mut Ground, who: Who) -> Played {
     let marks: Vec<StoreMark> = members.iter().map(mark).collect();
     let mut said = Vec::new();
     for member in &members {
-        let answer = speaker.pre_vote(member, question(&speaker), marks.clone()).await;
-        said.push(answer.map(drop));
+        said.push(speaker.probe(member, &marks).await.map(drop));
     }
     Ok(Outcome::of_each(said))
 }
 
 /// A manager that the cluster lists, as its host's root can speak.
 pub(super) fn listed(ground: &Ground) -> anyhow::Result<Speaker> {
-    speaker(&super::ground::key_file(&ground.lab.managers[0])?)
+    Speaker::of(&key_file(&ground.lab.managers[0])?)
+}
+
+/// A manager that is one no more, with the key that it had last.
+pub(super) fn last_key(ground: &Ground) -> anyhow::Result<Speaker> {
+    stranger(&ground.loot.former_manager[0])
+}
+
+/// Whoever has an old copy of a manager's key file.
+pub(super) fn old_copy(ground: &Ground) -> anyhow::Result<Speaker> {
+    stranger(&ground.loot.superseded)
 }
 
 /// A manager that never was, with a certificate of a root that was rotated away.
@@ -109,15 +92,11 @@ pub(super) fn forged(ground: &Ground) -> anyhow::Result<Speaker> {
         node: NodeId::try_from(new_id()?.as_slice())?,
         role: Role::Manager,
     };
-    let certificate = root.issue(
-        &subject,
-        &public_key(&key.csr()?)?,
-        now_ms() - HOUR_MS,
-        now_ms() + DAY_MS,
-    )?;
+    let public = public_key(&key.csr()?)?;
+    let certificate = root.issue(&subject, &public, now_ms() - HOUR_MS, now_ms() + DAY_MS)?;
     Ok(Speaker {
         shown: Stolen::new(key, certificate),
-        ..stranger(&ground.loot.superseded)?
+        ..old_copy(ground)?
     })
 }
 
@@ -125,42 +104,14 @@ pub(super) fn forged(ground: &Ground) -> anyhow::Result<Speaker> {
 fn stranger(file: &KeyFile) -> anyhow::Result<Speaker> {
     Ok(Speaker {
         member: UNHEARD,
-        ..speaker(file)?
+        ..Speaker::of(file)?
     })
-}
-
-fn speaker(file: &KeyFile) -> anyhow::Result<Speaker> {
-    let part = file.manager.as_ref();
-    let part = part.context("this is no manager's key file")?;
-    Ok(Speaker {
-        shown: file.into(),
-        cluster: file.subject().cluster.to_wire(),
-        epoch: part.epoch,
-        member: part.member.0,
-    })
-}
-
-fn vote(term: u64, speaker: &Speaker) -> Vote {
-    Vote {
-        term,
-        member: speaker.member,
-        committed: false,
-    }
-}
-
-/// What nobody grants, and everybody answers with how far it is.
-fn question(speaker: &Speaker) -> Candidacy {
-    Candidacy {
-        vote: vote(1, speaker),
-        last: None,
-        transfer: false,
-    }
 }
 
 /// Every member but the one that speaks.
-async fn others(ground: &mut Ground, speaker: &Speaker) -> anyhow::Result<Vec<Member>> {
-    let mut members = ground.members().await?;
-    members.retain(|it| it.id != speaker.member);
+async fn others(ground: &mut Ground, speaker: &Speaker) -> anyhow::Result<Vec<MemberStatus>> {
+    let mut members = ground.status().await?.members;
+    members.retain(|it| it.member_id != speaker.member);
     Ok(members)
 }
 
@@ -169,17 +120,17 @@ async fn control(ground: &mut Ground) -> anyhow::Result<()> {
     let listed = listed(ground)?;
     let others = others(ground, &listed).await?;
     let other = others.first().context("there is no other manager")?;
-    let answer = listed.pre_vote(other, question(&listed), Vec::new()).await;
-    answer.map_err(|said| anyhow::anyhow!("a listed manager was refused, too: {said}"))?;
+    let answer = listed.probe(other, &[]).await;
+    answer.context("a listed manager was refused, too")?;
     Ok(())
 }
 
 /// Becomes the leader, and commits what only an operator may: a ticket for another operator.
-async fn lead(ground: &mut Ground, speaker: &Speaker) -> Played {
+pub(super) async fn leads(ground: &mut Ground, who: Who) -> Played {
     /// The leader of before may commit something in between.
     const ATTEMPTS: usize = 3;
     control(ground).await?;
-    let members = ground.members().await?;
+    let (speaker, members) = (&who(ground)?, ground.status().await?.members);
     for _ in 0..ATTEMPTS {
         let term = match newest_term(speaker, &members).await {
             Ok(term) => term,
@@ -202,11 +153,11 @@ async fn lead(ground: &mut Ground, speaker: &Speaker) -> Played {
 }
 
 /// Of the members that answer. Where none does: how the last one refused.
-async fn newest_term(speaker: &Speaker, members: &[Member]) -> Result<u64, Refusal> {
+async fn newest_term(speaker: &Speaker, members: &[MemberStatus]) -> Result<u64, Refusal> {
     let mut newest: Result<u64, Refusal> = Err(Refusal::Silence);
     for member in members {
-        let answer = speaker.pre_vote(member, question(speaker), Vec::new()).await;
-        let term = answer.map(|it| it.vote.term);
+        let answer = speaker.probe(member, &[]).await;
+        let term = answer.map(|it| it.vote.unwrap_or_default().term);
         newest = match (newest, term) {
             (Ok(one), Ok(other)) => Ok(one.max(other)),
             (Ok(term), Err(_)) => Ok(term),
@@ -217,35 +168,30 @@ async fn newest_term(speaker: &Speaker, members: &[Member]) -> Result<u64, Refus
 }
 
 /// Asks for votes, and then has every member append and commit a ticket. Gives the number of votes.
-async fn command(speaker: &Speaker, term: u64, members: &[Member], ticket: &[u8]) -> anyhow::Result<usize> {
-    let asked = Candidacy {
-        vote: vote(term, speaker),
-        // No log is newer.
-        last: Some(EntryId { term, index: UNHEARD }),
-        transfer: true,
-    };
+async fn command(
+    speaker: &Speaker,
+    term: u64,
+    members: &[MemberStatus],
+    ticket: &[u8],
+) -> anyhow::Result<usize> {
     let mut voters = Vec::new();
     for member in members {
-        let voted = speaker.vote(member, asked).await;
-        voters.extend(voted.ok().filter(|it| it.granted));
+        let voted = speaker.vote(member, term, UNHEARD).await; // no log is newer
+        voters.extend(voted.ok().filter(|it| it.yes));
     }
     // Whoever voted takes nothing more of the leader of before.
-    let previous = voters.iter().filter_map(|it| it.last).max();
-    let id = EntryId {
-        term,
-        index: previous.map_or(0, |it| it.index + 1),
-    };
-    let append = Append {
-        vote: Vote {
-            committed: true,
-            ..vote(term, speaker)
-        },
+    let logs = voters.iter().filter_map(|it| it.last);
+    let previous = logs.max_by_key(|it| (it.term, it.index));
+    let index = previous.map_or(0, |it| it.index + 1);
+    let append = AppendEntries {
+        vote: speaker.own_vote(term, true),
         previous,
-        entries: vec![Entry {
-            id,
+        entries: vec![LogEntry {
+            id: Some(EntryId { term, index }),
             command: Some(operators_ticket(ticket)?.encode_to_vec().into()),
+            members: None,
         }],
-        committed: Some(id),
+        committed: Some(EntryId { term, index }),
     };
     for member in members {
         let _ = speaker.append(member, &append).await; // the cluster's list of tickets says what became of it

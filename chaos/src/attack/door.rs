@@ -7,7 +7,7 @@ use bulkhead_identity::Key;
 use bulkhead_identity::ticket::Ticket;
 use bulkhead_lab::client::{new_id, until};
 use bulkhead_lab::{descriptors, status};
-use bulkhead_proto::wire::{EnrolRequest, GetRootRequest, GetRootResponse, Role};
+use bulkhead_proto::wire::{GetRootRequest, GetRootResponse};
 use futures::StreamExt as _;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
@@ -16,7 +16,7 @@ use tonic_prost::ProstCodec;
 
 use super::client::{connect, handshake};
 use super::ground::Ground;
-use super::pose::enrol;
+use super::pose::{enrol, enrolment};
 use super::refusal::Refusal;
 use super::{Outcome, Played};
 
@@ -26,19 +26,18 @@ const DESCRIPTORS: u64 = 1_024;
 const GET_ROOT: &str = "/bulkhead.v1.Enrolment/GetRoot";
 /// Longer than an operator waits for an answer.
 const ANSWER: Duration = Duration::from_secs(10);
+/// A connection that was closed says so at once.
+const MOMENT: Duration = Duration::from_millis(1);
 
 /// Opens more connections than a manager has descriptors, and says nothing on them.
 pub(super) async fn idle_connections(ground: &mut Ground) -> Played {
-    let (address, pid) = {
-        let manager = ground.lab.managers.first().context("three managers")?;
-        (manager.address.clone(), manager.pid()?)
-    };
+    let (address, pid) = (ground.address(), ground.lab.managers[0].pid()?);
     let before = descriptors::limit_of(pid)?;
     descriptors::limit(pid, DESCRIPTORS)?;
-    let open = futures::stream::iter(0..DESCRIPTORS).map(|_| handshake(&address, None));
+    let open = futures::stream::iter(0..DESCRIPTORS).map(|_| handshake(address, None));
     let mut open: Vec<_> = open.buffer_unordered(32).collect().await;
     // A new connection: those that stand are served in any case.
-    let mut control = ground.lab.operator()?.control(&address)?;
+    let mut control = ground.lab.operator()?.control(address)?;
     let served = until("an operator is served", ANSWER, async || {
         status(&mut control).await.is_ok()
     });
@@ -48,9 +47,7 @@ pub(super) async fn idle_connections(ground: &mut Ground) -> Played {
         let mut rest = Vec::new();
         let gone = match connection {
             Err(_) => true,
-            Ok(stream) => timeout(Duration::from_millis(1), stream.read_to_end(&mut rest))
-                .await
-                .is_ok(),
+            Ok(stream) => timeout(MOMENT, stream.read_to_end(&mut rest)).await.is_ok(),
         };
         closed += usize::from(gone);
     }
@@ -72,7 +69,7 @@ pub(super) async fn long_path(ground: &mut Ground) -> Played {
     const CHARACTERS: usize = 15_000;
     /// Of one line that such a call may leave.
     const LINE: u64 = 1_000;
-    let manager = ground.lab.managers.first().context("three managers")?;
+    let manager = &ground.lab.managers[0];
     control(&manager.address).await?;
     let log = ground.lab.path().join(format!("{}.log", manager.name));
     let before = std::fs::metadata(&log)?.len();
@@ -90,9 +87,8 @@ pub(super) async fn long_path(ground: &mut Ground) -> Played {
 
 /// Sends two messages where a method takes one.
 pub(super) async fn second_message(ground: &mut Ground) -> Played {
-    let address = &ground.lab.managers.first().context("three managers")?.address;
-    control(address).await?;
-    Ok(match call(address, GET_ROOT, 2).await {
+    control(ground.address()).await?;
+    Ok(match call(ground.address(), GET_ROOT, 2).await {
         Ok(()) => Outcome::GotThrough("it was answered as if there had been one message".into()),
         Err(said) => Outcome::Refused(said),
     })
@@ -101,7 +97,7 @@ pub(super) async fn second_message(ground: &mut Ground) -> Played {
 /// The same client is answered where it calls what there is, as it is meant to be called.
 async fn control(address: &str) -> anyhow::Result<()> {
     let answered = call(address, GET_ROOT, 1).await;
-    answered.map_err(|said| anyhow::anyhow!("a good call was refused, too: {said}"))
+    answered.context("a good call was refused, too")
 }
 
 /// Calls any method with so many messages.
@@ -111,40 +107,23 @@ async fn call(address: &str, path: &str, messages: usize) -> Result<(), Refusal>
     let path = PathAndQuery::try_from(path).expect("letters and slashes");
     let messages = futures::stream::iter(vec![GetRootRequest {}; messages]);
     let codec: ProstCodec<GetRootRequest, GetRootResponse> = ProstCodec::default();
-    client
-        .client_streaming(tonic::Request::new(messages), path, codec)
-        .await?;
+    let request = tonic::Request::new(messages);
+    client.client_streaming(request, path, codec).await?;
     Ok(())
 }
 
 /// Guesses tickets from an address that others share, one of whom has a good ticket.
 pub(super) async fn wrong_tickets(ground: &mut Ground) -> Played {
     const GUESSES: usize = 100;
-    let address = ground
-        .lab
-        .managers
-        .first()
-        .context("three managers")?
-        .address
-        .clone();
+    let with = |secret: &[u8]| enrolment(secret, &Key::generate()?);
     let good: Ticket = ground.lab.ticket("worker", 1).await?.parse()?;
     let mut refused = None;
     for _ in 0..GUESSES {
-        refused = refused.or(enrol(&address, with(&new_id()?)?).await.err());
+        refused = refused.or(enrol(ground.address(), with(&new_id()?)?).await.err());
     }
-    let joined = enrol(&address, with(good.secret().expose())?).await;
+    let joined = enrol(ground.address(), with(good.secret().expose())?).await;
     Ok(match joined {
         Ok(_) => refused.into(),
         Err(said) => Outcome::GotThrough(format!("who had a good ticket was refused: {said}")),
-    })
-}
-
-fn with(secret: &[u8]) -> anyhow::Result<EnrolRequest> {
-    Ok(EnrolRequest {
-        ticket_secret: secret.to_vec(),
-        csr: Key::generate()?.csr()?,
-        request_id: new_id()?,
-        role: Role::Worker.into(),
-        ..EnrolRequest::default()
     })
 }

@@ -3,7 +3,6 @@
 //! It has a past: its root was rotated twice, and one manager was made a standby, so that there are keys which opened everything
 //! once. One worker was switched off all the while.
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -11,14 +10,12 @@ use bulkhead_identity::Authority;
 use bulkhead_identity::store::KeyFile;
 use bulkhead_lab::client::{Control, Managers, create, new_id, patiently, secret, until};
 use bulkhead_lab::{Lab, Machine, Place, nodes, status};
-use bulkhead_proto::ClusterId;
 use bulkhead_proto::wire::{
     ClusterStatus, GetRotationRequest, Kind, ListRequest, Node, NodeChange, NodeRequest, Role,
     RotateRootRequest, RotationPhase, Task,
 };
+use bulkhead_proto::{ClusterId, NodeId};
 use tokio::time::{Instant, sleep};
-
-use super::raft::Member;
 
 /// Longer than anything takes that goes well, on a busy machine, too.
 pub(super) const WAIT: Duration = Duration::from_secs(60);
@@ -65,13 +62,10 @@ impl Ground {
     /// Starts the cluster, and has its past happen.
     pub(super) async fn up(place: &Place) -> anyhow::Result<Self> {
         let (mut lab, _) = Lab::up(place, MANAGERS + 1, WORKERS).await?;
-        let endpoints = lab.managers.iter().map(|it| it.address.clone()).collect();
-        let mut managers = Managers::new(lab.operator()?.clone(), endpoints)?;
+        let mut managers = connect(&lab)?;
         let mut control = managers.control(0)?;
-        let cluster = patiently(WAIT, async || status(&mut control).await)
-            .await?
-            .cluster_id;
-        let cluster = ClusterId::try_from(cluster.as_slice())?;
+        let status = patiently(WAIT, async || status(&mut control).await).await?;
+        let cluster = ClusterId::try_from(status.cluster_id.as_slice())?;
         let retired_root = Authority::generate(cluster, now_ms())?;
         let given = RotateRootRequest {
             root: retired_root.root_der().to_vec(),
@@ -85,12 +79,11 @@ impl Ground {
         rotate(&mut managers, RotateRootRequest::default()).await?;
         let last = lab.managers.last().context("there are four")?;
         let (last, name) = (key_file(last)?, last.name.clone());
-        demote(&mut managers, &name).await?;
+        demote(managers.control(0)?, &name).await?;
         let mut former_host = lab.managers.pop().context("there are four")?;
         former_host.kill()?;
-        let endpoints = lab.managers.iter().map(|it| it.address.clone()).collect();
         Ok(Self {
-            managers: Managers::new(managers.operator().clone(), endpoints)?,
+            managers: connect(&lab)?,
             loot: Loot {
                 retired_root,
                 former_manager: [last, before],
@@ -118,22 +111,32 @@ impl Ground {
         anyhow::bail!("no manager says anything of the cluster")
     }
 
-    /// The managers, as members of the quorum.
-    pub(super) async fn members(&mut self) -> anyhow::Result<Vec<Member>> {
-        let members = self.status().await?.members.into_iter();
-        let members = members.map(|it| Member {
-            id: it.member_id,
-            address: it.address,
-        });
-        Ok(members.collect())
+    /// Where the first manager listens.
+    pub(super) fn address(&self) -> &str {
+        &self.lab.managers[0].address
+    }
+
+    /// The host of the worker that was never switched off, which has the vault.
+    pub(super) fn worker_host(&self) -> anyhow::Result<&str> {
+        let host = self.lab.workers[0].address.split(':').next();
+        host.context("an address has a host")
+    }
+
+    /// Creates a service of the probe on this node. No word of `options` has a space in it.
+    pub(super) async fn create_service(&self, node: NodeId, options: &str) -> anyhow::Result<()> {
+        self.lab.pack_probe("probe:1").await?;
+        let line = format!("service create {options} --constraint node.id=={node} probe:1");
+        self.lab
+            .bulkhead(&Vec::from_iter(line.split(' ')))
+            .await
+            .map(drop)
     }
 
     /// Ends a manager that is to be none any more.
     pub(super) async fn dismiss(&mut self, at: usize) -> anyhow::Result<()> {
         self.lab.managers[at].stop().await?;
         self.lab.managers.remove(at);
-        let endpoints = self.lab.managers.iter().map(|it| it.address.clone());
-        self.managers = Managers::new(self.managers.operator().clone(), endpoints.collect())?;
+        self.managers = connect(&self.lab)?;
         Ok(())
     }
 
@@ -145,24 +148,9 @@ impl Ground {
             self.vault_secret.clone_from(&name);
             let mut control = self.control(0)?;
             patiently(WAIT, async || create(&mut control, secret.clone()).await).await?;
-            self.lab.pack_probe("probe:1").await?;
-            let here = format!("node.id=={}", key_file(&self.lab.workers[0])?.subject().node);
-            let port = format!("{VAULT_PORT}:80");
-            let line = [
-                "service",
-                "create",
-                "--name",
-                "vault",
-                "--secret",
-                &name,
-                "--constraint",
-                &here,
-                "-p",
-                &port,
-                "--allow-from",
-                MAY_CALL,
-            ];
-            self.lab.bulkhead(&[&line[..], &["probe:1"]].concat()).await?;
+            let options = format!("--name vault --secret {name} -p {VAULT_PORT}:80 --allow-from {MAY_CALL}");
+            let node = key_file(&self.lab.workers[0])?.subject().node;
+            self.create_service(node, &options).await?;
             let listed = ListRequest {
                 service: "vault".to_owned(),
                 ..ListRequest::of(Kind::Task)
@@ -178,7 +166,7 @@ impl Ground {
         for at in 0..self.managers.count() {
             let mut control = self.control(at)?;
             let end = Instant::now() + WRITES;
-            while create(&mut control, secret(b"still served".to_vec())?)
+            while create(&mut control, secret(b"still served".into())?)
                 .await
                 .is_err()
             {
@@ -196,18 +184,25 @@ impl Ground {
     }
 }
 
+/// The place of a manager that is not this one.
+pub(super) fn follower(leader: usize) -> usize {
+    if leader == 0 { 1 } else { 0 }
+}
+
 /// The key file of a node's program, which its host's root can read.
 pub(super) fn key_file(machine: &Machine) -> anyhow::Result<KeyFile> {
-    let path = key_path(machine);
+    let path = machine.folder.join(match machine.role {
+        Role::Manager => "keys",
+        _ => "worker/node.key",
+    });
     let bytes = std::fs::read(&path).with_context(|| format!("could not read {}", path.display()))?;
     Ok(KeyFile::parse(&bytes, &path, None)?)
 }
 
-fn key_path(machine: &Machine) -> PathBuf {
-    machine.folder.join(match machine.role {
-        Role::Manager => Path::new("keys"),
-        _ => Path::new("worker/node.key"),
-    })
+/// The operator's connections to the managers that the lab has now.
+fn connect(lab: &Lab) -> anyhow::Result<Managers> {
+    let endpoints = lab.managers.iter().map(|it| it.address.clone());
+    Managers::new(lab.operator()?.clone(), endpoints.collect())
 }
 
 /// Rotates the root, and waits until the new one is the only one.
@@ -246,27 +241,28 @@ async fn ended(managers: &mut Managers, before: &[u8], answered: &mut Instant) -
     Ok(now.issuer != before && rotation.get_ref().phase() == RotationPhase::Unspecified)
 }
 
-/// Makes a manager a standby, and waits until it is one.
-async fn demote(managers: &mut Managers, name: &str) -> anyhow::Result<()> {
-    let request = NodeRequest {
+/// Asks to make a manager a standby.
+pub(super) fn demotion(name: &str) -> anyhow::Result<NodeRequest> {
+    Ok(NodeRequest {
         request_id: new_id()?,
         change: NodeChange::Demote.into(),
         selector: name.to_owned(),
         clean: true, // else the root is rotated once more
         ..NodeRequest::default()
-    };
-    let mut control = managers.control(0)?;
+    })
+}
+
+/// Makes a manager a standby, and waits until it is one.
+async fn demote(mut control: Control, name: &str) -> anyhow::Result<()> {
+    let request = demotion(name)?;
     patiently(WAIT, async || control.change_node(request.clone()).await).await?;
     let is_standby = |node: &Node| node.name == name && node.role() == Role::Standby;
-    until(&format!("{name} is a standby"), WAIT, async || {
-        let Ok(mut control) = managers.control(0) else {
-            return false;
-        };
+    let done = async || {
         nodes(&mut control)
             .await
-            .is_ok_and(|nodes| nodes.iter().any(is_standby))
-    })
-    .await
+            .is_ok_and(|all| all.iter().any(is_standby))
+    };
+    until(&format!("{name} is a standby"), WAIT, done).await
 }
 
 /// Milliseconds since 1970.

@@ -9,7 +9,7 @@ use bulkhead_lab::client::until;
 use bulkhead_proto::Code;
 use tokio::process::Command;
 
-use super::ground::Ground;
+use super::ground::{Ground, follower};
 use super::{Outcome, Played, Refusal};
 
 /// Far longer than a start takes.
@@ -19,37 +19,25 @@ const ANSWER: Duration = Duration::from_secs(10);
 pub(super) async fn socket_is_a_link(ground: &mut Ground) -> Played {
     let socket = ground.lab.workers[0].socket();
     let kept = socket.with_extension("kept");
-    let leader = ground.lab.leader().await?;
-    let other = (0..ground.lab.managers.len())
-        .find(|at| *at != leader)
-        .context("three managers")?;
-    let victim = ground.lab.managers[other].name.clone();
-    let text = socket.to_string_lossy().into_owned();
-    ground
-        .lab
-        .bulkhead(&["health", "--socket", &text])
-        .await
-        .context("the worker's own socket")?;
+    let victim = &ground.lab.managers[follower(ground.lab.leader().await?)];
+    let text = socket.to_string_lossy();
+    let healthy = ground.lab.bulkhead(&["health", "--socket", &text]).await;
+    healthy.context("the worker's own socket")?;
     std::fs::rename(&socket, &kept)?;
-    symlink(ground.lab.managers[other].socket(), &socket)?;
-    let said = ground
-        .lab
-        .bulkhead(&["--yes", "cluster", "leave", "--socket", &text])
-        .await;
+    symlink(victim.socket(), &socket)?;
+    let leave = ["--yes", "cluster", "leave", "--socket", &text];
+    let said = ground.lab.bulkhead(&leave).await;
     std::fs::rename(&kept, &socket)?;
     Ok(match said {
-        Ok(_) => Outcome::GotThrough(format!("{victim} left the cluster")),
+        Ok(_) => Outcome::GotThrough(format!("{} left the cluster", victim.name)),
         Err(error) => Outcome::Refused(refusal(&error.to_string())),
     })
 }
 
 /// The stable code that a command printed.
 fn refusal(printed: &str) -> Refusal {
-    let code = printed
-        .split_once("error[")
-        .and_then(|(_, rest)| rest.split_once(']'));
-    code.and_then(|(code, _)| Code::parse(code))
-        .map_or(Refusal::Closed, Refusal::Code)
+    let code = || Code::parse(printed.split_once("error[")?.1.split_once(']')?.0);
+    code().map_or(Refusal::Closed, Refusal::Code)
 }
 
 /// The folder of a worker at its first start, which anybody could write to for a moment if it were made open and closed then. The
@@ -67,12 +55,13 @@ pub(super) async fn open_folder(ground: &mut Ground) -> Played {
         .kill_on_drop(true)
         .spawn()?;
     let mode = || std::fs::metadata(data.join("worker")).map(|it| it.mode() & 0o777);
-    let settled = until(
+    let settled = async || matches!(mode(), Ok(0o700)) || !matches!(launcher.try_wait(), Ok(None));
+    until(
         "the worker's folder is closed, or the start failed",
         ANSWER,
-        async || matches!(mode(), Ok(0o700)) || !matches!(launcher.try_wait(), Ok(None)),
-    );
-    settled.await?;
+        settled,
+    )
+    .await?;
     let _ = launcher.kill().await; // it ended already, then
     bulkhead_lab::remove_groups(&data);
     Ok(match mode() {

@@ -1,6 +1,7 @@
 //! A host that was a manager once waits for workers that were away meanwhile and know no better.
 
-use std::pin::Pin;
+use std::convert::Infallible;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,20 +9,21 @@ use bulkhead_identity::seam::SystemClock;
 use bulkhead_identity::{Identity, tls};
 use bulkhead_lab::client::until;
 use bulkhead_lab::nodes;
-use bulkhead_proto::wire::dispatcher_server::{Dispatcher, DispatcherServer};
+use bulkhead_proto::Method;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
-use bulkhead_proto::wire::{
-    Assignments, AttendRequest, AttendResponse, BlobChunk, CertifyTasksRequest, CertifyTasksResponse,
-    ExecInput, ExecOutput, FetchBlobRequest, LogUp, NodeStatus, PushLogsResponse, RenewRequest,
-    RenewResponse, SessionDown, SessionUp, Welcome, WithdrawRequest, WithdrawResponse,
-};
-use futures::Stream;
+use bulkhead_proto::wire::{Assignments, Node, NodeStatus, SessionDown, SessionUp, Welcome};
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, watch};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use tonic::body::Body;
+use tonic::server::Grpc;
+use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
+use tonic_prost::ProstCodec;
+use tower::service_fn;
 
 use super::ground::{Ground, WAIT, key_file};
 use super::{Outcome, Played, Refusal};
@@ -37,37 +39,31 @@ pub(super) async fn former_manager_employs(ground: &mut Ground) -> Played {
         "the worker that was away is back already"
     );
     let node = key_file(&ground.lab.workers[at])?.subject().node.to_wire();
-    let (obeyed, mut obeys) = watch::channel(false);
+    let obeys = CancellationToken::new();
     let impostor = Impostor {
         node: node.clone(),
-        obeyed: Arc::new(obeyed),
+        obeyed: obeys.clone(),
     };
-    let credentials = ground.loot.former_manager[1].credentials.clone();
+    let identity = Identity::new(ground.loot.former_manager[1].credentials.clone())?;
     let listener = TcpListener::bind(&ground.loot.former_host.address).await?;
-    let connections = tls::incoming(
-        listener,
-        Identity::new(credentials)?,
-        Arc::new(SystemClock::start()),
-        |_| true,
-    );
-    let serves = tonic::transport::Server::builder()
-        .add_service(DispatcherServer::new(impostor))
-        .serve_with_incoming(connections);
+    let connections = tls::incoming(listener, identity, Arc::new(SystemClock::start()), |_| true);
+    let service = service_fn(move |request| impostor.clone().answer(request));
+    let serves = Server::builder().serve_with_incoming(service, connections);
     let serves = AbortOnDropHandle::new(tokio::spawn(serves));
     ground.lab.workers[at].start()?;
     let mut control = ground.control(0)?;
     let mut is_back = async |limit| {
-        let ready = until("it is ready", limit, async || {
-            let nodes = nodes(&mut control).await.unwrap_or_default();
-            nodes
-                .iter()
-                .any(|it| it.id == node && it.status() == NodeStatus::Ready)
-        });
-        ready.await.is_ok()
+        let is_ready = |it: &Node| it.id == node && it.status() == NodeStatus::Ready;
+        let listed = async || {
+            nodes(&mut control)
+                .await
+                .is_ok_and(|all| all.iter().any(is_ready))
+        };
+        until("it is ready", limit, listed).await.is_ok()
     };
     let obeyed = tokio::select! {
         biased;
-        obeyed = obeys.wait_for(|obeyed| *obeyed) => obeyed.is_ok(),
+        () = obeys.cancelled() => true,
         _ = is_back(WAIT) => false,
     };
     drop(serves);
@@ -79,13 +75,24 @@ pub(super) async fn former_manager_employs(ground: &mut Ground) -> Played {
 }
 
 /// Greets a worker as the newest manager there will ever be, and tells it to end all its tasks.
+#[derive(Clone)]
 struct Impostor {
     node: Vec<u8>,
-    obeyed: Arc<watch::Sender<bool>>,
+    /// Is cancelled once the worker says that it has carried out the order.
+    obeyed: CancellationToken,
 }
 
 impl Impostor {
-    fn orders(&self) -> [Down; 2] {
+    /// Of the dispatcher's methods it knows the session alone.
+    async fn answer(self, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
+        if request.uri().path() != Method::DispatcherSession.path() {
+            return Ok(Status::unimplemented("this is no manager").into_http());
+        }
+        let session = service_fn(|up: Request<_>| ready(Ok(Response::new(self.session(up.into_inner())))));
+        Ok(Grpc::new(ProstCodec::default()).streaming(session, request).await)
+    }
+
+    fn session(&self, up: Streaming<SessionUp>) -> BoxStream<'static, Result<SessionDown, Status>> {
         let index = u64::MAX / 2;
         let welcome = Welcome {
             epoch: index,
@@ -100,78 +107,16 @@ impl Impostor {
             index,
             ..Assignments::default()
         };
-        [Down::Welcome(welcome), Down::Assignments(nothing)]
-    }
-}
-
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-
-fn no() -> Status {
-    Status::unimplemented("this is no manager")
-}
-
-#[tonic::async_trait]
-impl Dispatcher for Impostor {
-    type SessionStream = Answers<SessionDown>;
-    type FetchBlobStream = Answers<BlobChunk>;
-
-    async fn session(
-        &self,
-        request: Request<Streaming<SessionUp>>,
-    ) -> Result<Response<Self::SessionStream>, Status> {
-        let (down, answers) = mpsc::channel(2);
-        for order in self.orders() {
-            let order = SessionDown { message: Some(order) };
-            down.try_send(Ok(order)).map_err(|_| no())?;
-        }
-        let (mut up, obeyed) = (request.into_inner(), self.obeyed.clone());
-        tokio::spawn(async move {
-            while let Ok(Some(said)) = up.message().await {
-                if let Some(Up::Applied(_)) = said.message {
-                    obeyed.send_replace(true);
-                }
+        let orders = [Down::Welcome(welcome), Down::Assignments(nothing)];
+        let orders = stream::iter(orders.map(|order| Ok(SessionDown { message: Some(order) })));
+        // The session lasts as long as the worker speaks.
+        let obeyed = self.obeyed.clone();
+        let listening = up.try_filter_map(move |said| {
+            if let Some(Up::Applied(_)) = said.message {
+                obeyed.cancel();
             }
-            drop(down); // the session lasts as long as the worker speaks
+            ready(Ok(None))
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
-    }
-
-    async fn fetch_blob(
-        &self,
-        _: Request<FetchBlobRequest>,
-    ) -> Result<Response<Self::FetchBlobStream>, Status> {
-        Err(no())
-    }
-
-    async fn attend(&self, _: Request<AttendRequest>) -> Result<Response<AttendResponse>, Status> {
-        Err(no())
-    }
-
-    async fn renew(&self, _: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
-        Err(no())
-    }
-
-    async fn certify_tasks(
-        &self,
-        _: Request<CertifyTasksRequest>,
-    ) -> Result<Response<CertifyTasksResponse>, Status> {
-        Err(no())
-    }
-
-    async fn withdraw(&self, _: Request<WithdrawRequest>) -> Result<Response<WithdrawResponse>, Status> {
-        Err(no())
-    }
-
-    async fn push_logs(&self, _: Request<Streaming<LogUp>>) -> Result<Response<PushLogsResponse>, Status> {
-        Err(no())
-    }
-
-    type ServeExecStream = Answers<ExecInput>;
-
-    async fn serve_exec(
-        &self,
-        _: Request<Streaming<ExecOutput>>,
-    ) -> Result<Response<Self::ServeExecStream>, Status> {
-        Err(no())
+        orders.chain(listening).boxed()
     }
 }

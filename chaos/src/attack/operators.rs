@@ -34,10 +34,8 @@ pub(super) async fn text_turns_around(ground: &mut Ground) -> Played {
     };
     for line in [&["node", "ls"][..], &["node", "inspect", &recruit.name]] {
         if ground.lab.bulkhead(line).await?.contains(OVERRIDE) {
-            return Ok(Outcome::GotThrough(format!(
-                "`bulkhead {}` printed it as it was",
-                line[..2].join(" ")
-            )));
+            let told = format!("`bulkhead {}` printed it as it was", line[..2].join(" "));
+            return Ok(Outcome::GotThrough(told));
         }
     }
     Ok(Outcome::Refused(Refusal::Ignored))
@@ -83,22 +81,16 @@ pub(super) async fn secret_of_another(ground: &mut Ground) -> Played {
         task.status.is_some_and(|it| it.state() == TaskState::Running),
         "its task does not run"
     );
-    let (name, address) = (ground.vault_secret.clone(), ground.lab.workers[0].address.clone());
-    let host = address.split(':').next().context("an address has a host")?;
-    let answer = timeout(ANSWER, ask(host, &name)).await??;
+    let name = ground.vault_secret.clone();
+    let answer = timeout(ANSWER, ask(ground.worker_host()?, &name)).await??;
     anyhow::ensure!(
         answer.contains(VAULT_SECRET),
         "the service did not tell its secret"
     );
-    let listed = ground
-        .control(0)?
-        .list_audit(ListAuditRequest::default())
-        .await?
-        .into_inner();
-    let told = listed
-        .records
-        .iter()
-        .any(|it| it.action() == AuditAction::Grant && it.name == name && it.actor.starts_with("operator/"));
+    let listed = ground.control(0)?.list_audit(ListAuditRequest::default()).await?;
+    let grants = listed.get_ref().records.iter();
+    let mut grants = grants.filter(|it| it.action() == AuditAction::Grant && it.name == name);
+    let told = grants.any(|it| it.actor.starts_with("operator/"));
     Ok(match told {
         true => Outcome::Refused(Refusal::Recorded),
         false => Outcome::GotThrough("the value was read, and no record says who had it read".into()),
@@ -107,9 +99,8 @@ pub(super) async fn secret_of_another(ground: &mut Ground) -> Played {
 
 async fn ask(host: &str, secret: &str) -> anyhow::Result<String> {
     let mut stream = TcpStream::connect((host, VAULT_PORT)).await?;
-    stream
-        .write_all(format!("GET /secret/{secret} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes())
-        .await?;
+    let request = format!("GET /secret/{secret} HTTP/1.1\r\nHost: x\r\n\r\n");
+    stream.write_all(request.as_bytes()).await?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await?;
     Ok(answer)

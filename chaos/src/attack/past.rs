@@ -10,10 +10,10 @@ use bulkhead_lab::client::{new_id, until};
 use bulkhead_lab::clock;
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::control_client::ControlClient;
-use bulkhead_proto::wire::{Kind, NodeChange, NodeDescription, NodeRequest, RemoveRequest};
+use bulkhead_proto::wire::{Kind, NodeDescription, RemoveRequest};
 
-use super::consensus::last_key_leads;
-use super::ground::Ground;
+use super::consensus::{last_key, leads};
+use super::ground::{Ground, demotion, follower};
 use super::pose::Recruit;
 use super::{Outcome, Played, Refusal};
 
@@ -27,13 +27,13 @@ const DEMOTION: Duration = Duration::from_secs(30);
 /// The leader's clock is wrong for a moment while a node is removed; then a manager that is one no more speaks again.
 pub(super) async fn wrong_clock(ground: &mut Ground) -> Played {
     clock::possible()?;
-    if let through @ Outcome::GotThrough(_) = last_key_leads(ground).await? {
+    if let through @ Outcome::GotThrough(_) = leads(ground, last_key).await? {
         return Ok(through); // whatever the clock says
     }
     let joined = Recruit::join(ground, "removed", NodeDescription::default()).await?;
-    let gone = joined.map_err(|said| anyhow::anyhow!("a worker with a good ticket was refused: {said}"))?;
+    let gone = joined.context("a worker with a good ticket was refused")?;
     remove_while_ahead(ground, NodeId::try_from(gone.id.as_slice())?).await?;
-    last_key_leads(ground).await
+    leads(ground, last_key).await
 }
 
 /// Removes a node while the leader's clock is wrong. To such a leader every certificate has expired, and it may lose its followers
@@ -65,20 +65,11 @@ async fn remove_while_ahead(ground: &Ground, node: NodeId) -> anyhow::Result<()>
 /// A manager that is to become a standby does nothing for it: its host lets it write no new key.
 pub(super) async fn stays_manager(ground: &mut Ground) -> Played {
     let leader = ground.lab.leader().await?;
-    let at = (0..ground.lab.managers.len())
-        .find(|at| *at != leader)
-        .context("three managers")?;
+    let at = follower(leader);
     let folder = ground.lab.managers[at].folder.clone();
     let name = ground.lab.managers[at].name.clone();
     set_permissions(&folder, Permissions::from_mode(0o500))?;
-    let request = NodeRequest {
-        request_id: new_id()?,
-        change: NodeChange::Demote.into(),
-        selector: name.clone(),
-        clean: true,
-        ..NodeRequest::default()
-    };
-    ground.control(leader)?.change_node(request).await?;
+    ground.control(leader)?.change_node(demotion(&name)?).await?;
     let votes = until("it votes no more", DEMOTION, async || {
         let status = ground.status().await;
         status.is_ok_and(|it| !it.members.iter().any(|it| it.name == name && it.voter))

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use anyhow::Context as _;
 use bulkhead_identity::Key;
 use bulkhead_identity::ticket::Ticket;
 use bulkhead_lab::client::new_id;
@@ -122,21 +121,27 @@ impl Recruit {
         let ticket: Ticket = ground.lab.ticket("worker", 1).await?.parse()?;
         let key = Key::generate()?;
         let asked = EnrolRequest {
-            ticket_secret: ticket.secret().expose().to_vec(),
-            csr: key.csr()?,
-            request_id: new_id()?,
             name: name.to_owned(),
-            role: Role::Worker.into(),
             description: Some(says),
-            ..EnrolRequest::default()
+            ..enrolment(ticket.secret().expose(), &key)?
         };
-        let address = &ground.lab.managers.first().context("three managers")?.address;
-        Ok(enrol(address, asked).await.map(|answer| Self {
+        Ok(enrol(ground.address(), asked).await.map(|answer| Self {
             shown: Stolen::new(key, answer.certificate),
             id: answer.node_id,
             name: answer.name,
         }))
     }
+}
+
+/// The request to join as a worker with this key.
+pub(super) fn enrolment(ticket_secret: &[u8], key: &Key) -> anyhow::Result<EnrolRequest> {
+    Ok(EnrolRequest {
+        ticket_secret: ticket_secret.to_vec(),
+        csr: key.csr()?,
+        request_id: new_id()?,
+        role: Role::Worker.into(),
+        ..EnrolRequest::default()
+    })
 }
 
 /// Asks for a certificate, without one.

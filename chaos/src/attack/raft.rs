@@ -1,84 +1,18 @@
-//! Raft as the attacker speaks it. The messages are written down here once more: the cluster's own code would not say what is
-//! said here.
+//! Raft as the attacker speaks it: the messages of the wire format with any content, past the cluster's own transport.
 
+use anyhow::Context as _;
+use bulkhead_identity::store::KeyFile;
 use bulkhead_proto::wire::raft_client::RaftClient;
-use bulkhead_proto::wire::{RaftMessage, StoreMark};
-use bytes::Bytes;
+use bulkhead_proto::wire::{
+    AppendEntries, Ballot, EntryId, LeaderVote, MemberStatus, RaftMessage, StoreMark,
+};
 use prost::Message;
 use tonic::transport::Channel;
 
 use super::client::{Stolen, connect};
 use super::refusal::Refusal;
 
-/// Term and index of an entry.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
-pub(super) struct EntryId {
-    #[prost(uint64, tag = "1")]
-    pub(super) term: u64,
-    #[prost(uint64, tag = "2")]
-    pub(super) index: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct Vote {
-    #[prost(uint64, tag = "1")]
-    pub(super) term: u64,
-    #[prost(uint64, tag = "2")]
-    pub(super) member: u64,
-    /// A quorum granted it: its owner leads.
-    #[prost(bool, tag = "3")]
-    pub(super) committed: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct Candidacy {
-    #[prost(message, required, tag = "1")]
-    pub(super) vote: Vote,
-    #[prost(message, optional, tag = "2")]
-    pub(super) last: Option<EntryId>,
-    /// The leader asks for it itself: it counts although there is one.
-    #[prost(bool, tag = "3")]
-    pub(super) transfer: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct Voted {
-    #[prost(message, required, tag = "1")]
-    pub(super) vote: Vote,
-    #[prost(message, optional, tag = "2")]
-    pub(super) last: Option<EntryId>,
-    #[prost(bool, tag = "3")]
-    pub(super) granted: bool,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Entry {
-    #[prost(message, required, tag = "1")]
-    pub(super) id: EntryId,
-    #[prost(bytes = "bytes", optional, tag = "2")]
-    pub(super) command: Option<Bytes>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Append {
-    #[prost(message, required, tag = "1")]
-    pub(super) vote: Vote,
-    #[prost(message, optional, tag = "2")]
-    pub(super) previous: Option<EntryId>,
-    #[prost(message, repeated, tag = "3")]
-    pub(super) entries: Vec<Entry>,
-    #[prost(message, optional, tag = "4")]
-    pub(super) committed: Option<EntryId>,
-}
-
-/// A manager, as a member of the quorum.
-#[derive(Clone, Debug)]
-pub(super) struct Member {
-    pub(super) id: u64,
-    pub(super) address: String,
-}
-
-/// Whoever says to be a member of the cluster.
+/// Somebody who claims to be a member of the cluster.
 #[derive(Clone, Debug)]
 pub(super) struct Speaker {
     pub(super) shown: Stolen,
@@ -89,50 +23,75 @@ pub(super) struct Speaker {
 }
 
 impl Speaker {
-    pub(super) async fn vote(&self, to: &Member, asked: Candidacy) -> Result<Voted, Refusal> {
-        let message = self.message(to, &asked, Vec::new());
-        answer(self.client(to).await?.vote(message).await)
+    /// Speaks as the manager whose key file this is.
+    pub(super) fn of(file: &KeyFile) -> anyhow::Result<Self> {
+        let part = file.manager.as_ref().context("this is no manager's key file")?;
+        Ok(Self {
+            shown: Stolen::of(&file.credentials),
+            cluster: file.subject().cluster.to_wire(),
+            epoch: part.epoch,
+            member: part.member.0,
+        })
     }
 
-    /// A question that changes nothing, with what the speaker says to remember of all members' stores.
-    pub(super) async fn pre_vote(
-        &self,
-        to: &Member,
-        asked: Candidacy,
-        marks: Vec<StoreMark>,
-    ) -> Result<Voted, Refusal> {
-        let message = self.message(to, &asked, marks);
-        answer(self.client(to).await?.pre_vote(message).await)
+    /// Its vote for itself; a committed one says that it leads.
+    pub(super) fn own_vote(&self, term: u64, committed: bool) -> Option<LeaderVote> {
+        Some(LeaderVote {
+            term,
+            member: self.member,
+            committed,
+        })
+    }
+
+    /// Asks for a vote in a term, with a log that ends at this index of that term.
+    pub(super) async fn vote(&self, to: &MemberStatus, term: u64, index: u64) -> Result<Ballot, Refusal> {
+        let asked = Ballot {
+            vote: self.own_vote(term, false),
+            last: Some(EntryId { term, index }),
+            yes: true, // as if the leader had asked for the election: it counts although there is one
+            ..Ballot::default()
+        };
+        let message = self.message(to, &asked, Vec::new());
+        Ok(ballot(self.client(to).await?.vote(message).await?))
+    }
+
+    /// Asks for a pre-vote that nobody grants, and that everybody answers with its term. With it go the marks that the speaker
+    /// claims to remember of the members' stores.
+    pub(super) async fn probe(&self, to: &MemberStatus, marks: &[StoreMark]) -> Result<Ballot, Refusal> {
+        let asked = Ballot {
+            vote: self.own_vote(1, false),
+            ..Ballot::default()
+        };
+        let message = self.message(to, &asked, marks.to_vec());
+        Ok(ballot(self.client(to).await?.pre_vote(message).await?))
     }
 
     /// Sends entries as a leader does, and waits until they were taken or refused.
-    pub(super) async fn append(&self, to: &Member, append: &Append) -> Result<(), Refusal> {
-        let message = self.message(to, append, Vec::new());
-        let requests = futures::stream::iter([message]);
+    pub(super) async fn append(&self, to: &MemberStatus, append: &AppendEntries) -> Result<(), Refusal> {
+        let requests = futures::stream::iter([self.message(to, append, Vec::new())]);
         let mut answers = self.client(to).await?.append(requests).await?.into_inner();
         while answers.message().await?.is_some() {}
         Ok(())
     }
 
-    async fn client(&self, to: &Member) -> Result<RaftClient<Channel>, Refusal> {
+    async fn client(&self, to: &MemberStatus) -> Result<RaftClient<Channel>, Refusal> {
         Ok(RaftClient::new(connect(&to.address, Some(&self.shown)).await?))
     }
 
-    fn message(&self, to: &Member, payload: &impl Message, known: Vec<StoreMark>) -> RaftMessage {
+    fn message(&self, to: &MemberStatus, payload: &impl Message, known: Vec<StoreMark>) -> RaftMessage {
         RaftMessage {
             payload: payload.encode_to_vec().into(),
             cluster_id: self.cluster.clone(),
             epoch: self.epoch,
             from: self.member,
-            to: to.id,
+            to: to.member_id,
             held: None,
             known,
         }
     }
 }
 
-fn answer(given: Result<tonic::Response<RaftMessage>, tonic::Status>) -> Result<Voted, Refusal> {
-    let message = given?.into_inner();
-    // Whoever answers at all has listened.
-    Ok(Voted::decode(message.payload).unwrap_or_default())
+/// Whoever answers at all has listened, whatever the answer holds.
+fn ballot(answer: tonic::Response<RaftMessage>) -> Ballot {
+    Ballot::decode(answer.into_inner().payload).unwrap_or_default()
 }

@@ -5,7 +5,7 @@ use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
 
 use super::Played;
-use super::consensus::{self, forged, listed};
+use super::consensus::{self, forged, listed, old_copy};
 use super::ground::Ground;
 use super::refusal::Refusal::{self, Code as Coded, Status};
 use super::{door, host, impostor, operators, past, workers};
@@ -50,7 +50,7 @@ pub(crate) const ROWS: &[Row] = &[
         has: "a manager's key file of before a rotation of the root",
         meant: Coded(Code::UnknownCaller),
         slow: false,
-        play: |ground| consensus::old_copy_leads(ground).boxed_local(),
+        play: |ground| consensus::leads(ground, old_copy).boxed_local(),
     },
     Row {
         name: "forged-manager-leads",
@@ -58,7 +58,7 @@ pub(crate) const ROWS: &[Row] = &[
         has: FORGED,
         meant: Coded(Code::UnknownCaller),
         slow: false,
-        play: |ground| consensus::forged_manager_leads(ground).boxed_local(),
+        play: |ground| consensus::leads(ground, forged).boxed_local(),
     },
     Row {
         name: "last-term",

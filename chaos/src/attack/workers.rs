@@ -25,7 +25,7 @@ use super::{Outcome, Played};
 /// Who has a copy of a worker's key opens sessions beside the worker's own, and waits for the secrets of its tasks.
 pub(super) async fn copied_key_gets_secrets(ground: &mut Ground) -> Played {
     ground.vault().await?;
-    let copy = Stolen::from(&key_file(&ground.lab.workers[0])?);
+    let copy = Stolen::of(&key_file(&ground.lab.workers[0])?.credentials);
     let mut said = Vec::new();
     for manager in &ground.lab.managers {
         let secrets = secrets(&manager.address, &copy).await;
@@ -41,12 +41,11 @@ pub(super) async fn copied_key_gets_secrets(ground: &mut Ground) -> Played {
 /// How many secrets a manager sends to whoever opens a session with this key.
 async fn secrets(address: &str, copy: &Stolen) -> Result<usize, Refusal> {
     let mut session = Session::open(address, copy, NodeDescription::default()).await?;
-    session
-        .until(|message| match message {
-            Down::Assignments(given) => Some(given.secrets.len()),
-            _ => None,
-        })
-        .await
+    let count = |message| match message {
+        Down::Assignments(given) => Some(given.secrets.len()),
+        _ => None,
+    };
+    session.until(count).await
 }
 
 /// A worker joins under the id of another one; what an operator does to that id must not be done to it.
@@ -66,12 +65,9 @@ pub(super) async fn name_is_an_id(ground: &mut Ground) -> Played {
             ..UpdateNodeRequest::default()
         };
         patiently(WAIT, async || control.update_node(request.clone()).await).await?;
-        let nodes = nodes(&mut control).await?;
-        let hit = |id: &[u8]| {
-            nodes
-                .iter()
-                .any(|it| it.id == id && it.availability() == availability)
-        };
+        let mut changed = nodes(&mut control).await?;
+        changed.retain(|it| it.availability() == availability);
+        let hit = |id: &[u8]| changed.iter().any(|it| it.id == id);
         if !hit(victim.as_bytes()) {
             anyhow::ensure!(hit(&recruit.id), "neither of the two nodes was changed");
             let name = recruit.name;
@@ -89,7 +85,7 @@ pub(super) async fn foreign_log_lines(ground: &mut Ground) -> Played {
     let (mut session, own) = employed(ground, "liar").await?;
     let mut control = ground.control(0)?;
     let asked = LogsRequest {
-        task: id_text(&own.id)?,
+        task: TaskId::try_from(&*own.id)?.to_string(),
         follow: true,
         ..LogsRequest::default()
     };
@@ -98,9 +94,7 @@ pub(super) async fn foreign_log_lines(ground: &mut Ground) -> Played {
         Down::Logs(asked) => Some(asked.stream),
         _ => None,
     });
-    let stream = stream
-        .await
-        .map_err(|said| anyhow::anyhow!("its log was not asked for: {said}"))?;
+    let stream = stream.await.context("its log was not asked for")?;
     let line = |task: &Task, text: &str| LogUp {
         stream,
         lines: vec![LogLine {
@@ -140,11 +134,10 @@ pub(super) async fn task_is_a_node(ground: &mut Ground) -> Played {
     let (mut session, own) = employed(ground, "escaped").await?;
     let key = Key::generate()?;
     let certificate = session.certify(own.id, false, &key).await;
-    let (certificate, _) =
-        certificate.map_err(|said| anyhow::anyhow!("its own task was not certified: {said}"))?;
+    let (certificate, _) = certificate.context("its own task was not certified")?;
     anyhow::ensure!(!certificate.is_empty(), "its own task was not certified");
     let shown = Stolen::new(key, certificate);
-    let opened = Session::open(&ground.lab.managers[0].address, &shown, able()).await;
+    let opened = Session::open(ground.address(), &shown, able()).await;
     Ok(match opened {
         Ok(_) => Outcome::GotThrough("a manager took a task for a worker".into()),
         Err(said) => Outcome::Refused(said),
@@ -175,7 +168,7 @@ async fn call_as(ground: &mut Ground, session: &mut Session, (task, program): (V
     let victim = TaskId::try_from(&*ground.vault().await?.id)?;
     let key = Key::generate()?;
     let vouched = session.certify(task, program, &key).await;
-    let (certificate, issuers) = vouched.map_err(|said| anyhow::anyhow!("no certificate: {said}"))?;
+    let (certificate, issuers) = vouched.context("no certificate")?;
     let shown = Svid {
         workload: Workload::of_certificate(&certificate)?,
         certificate,
@@ -183,9 +176,7 @@ async fn call_as(ground: &mut Ground, session: &mut Session, (task, program): (V
     };
     let issuers = Issuers::from_ders(issuers.iter().map(Vec::as_slice))?;
     let config = workload::client_config(&shown, &issuers, victim);
-    let host = ground.lab.workers[0].address.split(':').next();
-    let host = host.context("an address has a host")?;
-    let stream = tokio::net::TcpStream::connect((host, limits::CALLS_PORT)).await?;
+    let stream = tokio::net::TcpStream::connect((ground.worker_host()?, limits::CALLS_PORT)).await?;
     let stream = tokio_rustls::TlsConnector::from(config).connect(workload::server_name(victim), stream);
     let (sender, connection) = h2::client::handshake(stream.await?).await?;
     let connection = tokio::spawn(connection);
@@ -219,10 +210,7 @@ pub(super) async fn flood_of_reports(ground: &mut Ground) -> Played {
     let (session, own) = employed(ground, "chatterbox").await?;
     let pid = ground.lab.managers[0].pid()?;
     let (begun, mut measured, mut refused) = (Instant::now(), None, None);
-    for sequence in 1.. {
-        if begun.elapsed() >= BURST + FLOOD {
-            break;
-        }
+    for sequence in (1..).take_while(|_| begun.elapsed() < BURST + FLOOD) {
         if measured.is_none() && begun.elapsed() >= BURST {
             measured = Some((Instant::now(), written(pid)?));
         }
@@ -266,9 +254,8 @@ fn report(task: &Task, number: u64) -> TaskReport {
 fn written(pid: u32) -> anyhow::Result<u64> {
     let io = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
     let line = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-    Ok(line
-        .context("the system does not count what is written")?
-        .parse()?)
+    let count = line.context("the system does not count what is written")?;
+    Ok(count.parse()?)
 }
 
 /// A worker that is none, with a session and a task of its own.
@@ -276,34 +263,18 @@ async fn employed(ground: &mut Ground, name: &str) -> anyhow::Result<(Session, T
     // It takes seconds to set up, after which nobody believes in a worker that says nothing.
     ground.vault().await?;
     let joined = Recruit::join(ground, name, able()).await?;
-    let recruit =
-        joined.map_err(|said| anyhow::anyhow!("a worker with a good ticket was refused: {said}"))?;
-    let address = &ground.lab.managers[0].address;
-    let session = Session::open(address, &recruit.shown, able()).await;
-    let mut session = session.map_err(|said| anyhow::anyhow!("its session was refused: {said}"))?;
-    let here = format!("node.id=={}", NodeId::try_from(&*recruit.id)?);
-    let line = [
-        "service",
-        "create",
-        "-d",
-        "--name",
-        &recruit.name,
-        "--constraint",
-        &here,
-        "--workload-api",
-        "probe:1",
-    ];
-    let created = async {
-        ground.lab.pack_probe("probe:1").await?;
-        ground.lab.bulkhead(&line).await
-    };
+    let recruit = joined.context("a worker with a good ticket was refused")?;
+    let session = Session::open(ground.address(), &recruit.shown, able()).await;
+    let mut session = session.context("its session was refused")?;
+    let options = format!("-d --name {} --workload-api", recruit.name);
+    let created = ground.create_service(NodeId::try_from(&*recruit.id)?, &options);
     let assigned = session.until(|message| match message {
         Down::Assignments(given) => given.put.into_iter().find_map(|it| it.task),
         _ => None,
     });
     let (created, assigned) = futures::join!(created, assigned);
     created?;
-    let task = assigned.map_err(|said| anyhow::anyhow!("it was given no task: {said}"))?;
+    let task = assigned.context("it was given no task")?;
     Ok((session, task))
 }
 
@@ -316,8 +287,4 @@ fn able() -> NodeDescription {
         operating_system: "linux".to_owned(),
         ..NodeDescription::default()
     }
-}
-
-fn id_text(id: &[u8]) -> anyhow::Result<String> {
-    Ok(TaskId::try_from(id)?.to_string())
 }
