@@ -126,37 +126,28 @@ impl Histories {
         let mut judged = Judged::default();
         for (object, history) in &self.0 {
             let operations: Vec<Operation> = history.iter().copied().flatten().collect();
-            let mut broke = |rule, at: usize, why: String| {
+            let mut broke = |rule, at: usize, why: &str| {
                 judged.broken.push(Violation {
                     rule,
                     at_us: operations[at].returned,
-                    evidence: format!("object {object}: {why}"),
+                    evidence: format!("object {object}: {:?} {why}", operations[at]),
                 });
             };
             match linearize::check(&operations, BUDGET + BUDGET_EACH * operations.len()) {
                 linearize::Verdict::Linearizable => judged.checked += operations.len() as u64,
-                linearize::Verdict::Broken(at) => broke(
-                    Rule::Linearizable,
-                    at,
-                    format!("nothing explains {:?}", operations[at]),
-                ),
+                linearize::Verdict::Broken(at) => broke(Rule::Linearizable, at, "has no explanation"),
                 linearize::Verdict::Unknown => judged.unclear += 1,
             }
             match order::check(&operations) {
                 Ok(()) => {}
-                Err(order::Broken::Answer(at)) => broke(
-                    Rule::Linearizable,
-                    at,
-                    format!("by its index {:?} is wrong", operations[at]),
-                ),
-                Err(order::Broken::Time(later, at)) => broke(
-                    Rule::FreshReads,
-                    at,
-                    format!(
-                        "{:?} began after {:?} was answered, and is before it",
-                        operations[at], operations[later]
-                    ),
-                ),
+                Err(order::Broken::Answer(at)) => broke(Rule::Linearizable, at, "is wrong by its index"),
+                Err(order::Broken::Time(later, at)) => {
+                    let why = format!(
+                        "began after {:?} was answered, and is before it",
+                        operations[later]
+                    );
+                    broke(Rule::FreshReads, at, &why);
+                }
             }
         }
         judged
@@ -166,9 +157,8 @@ impl Histories {
 /// What a value becomes by an operation; nothing where it cannot have happened then.
 fn step(value: Option<u64>, operation: &Operation) -> Option<Option<u64>> {
     match (operation.action, operation.told) {
-        (Action::Swap { from, to }, Told::Done) => (from == value).then_some(Some(to)),
         // What was never done changes nothing; a search need not place it.
-        (Action::Swap { from, to }, Told::Unknown) => (from == value).then_some(Some(to)),
+        (Action::Swap { from, to }, Told::Done | Told::Unknown) => (from == value).then_some(Some(to)),
         (Action::Swap { from, .. }, Told::Stale) => (from != value).then_some(value),
         (Action::Read { value: seen }, _) => (seen == value).then_some(value),
     }

@@ -1,6 +1,8 @@
 //! A check that takes the log's indexes at their word: operations in the order of their indexes must make sense, and that
 //! order must be one that the times allow. It takes as long as sorting.
 
+use std::collections::HashMap;
+
 use super::{Action, Operation, Told};
 
 /// Why a history is none.
@@ -19,7 +21,7 @@ pub enum Broken {
 /// [`Broken`].
 pub fn check(operations: &[Operation]) -> Result<(), Broken> {
     let mut known: Vec<(u64, bool, usize)> = Vec::new();
-    let mut unknown = std::collections::HashMap::new();
+    let mut unknown = HashMap::new();
     for (number, operation) in operations.iter().enumerate() {
         let looks = matches!(operation.action, Action::Read { .. }) || operation.told == Told::Stale;
         match (operation.index, operation.told, operation.action) {
@@ -32,80 +34,41 @@ pub fn check(operations: &[Operation]) -> Result<(), Broken> {
         }
     }
     known.sort_unstable();
-    answers(operations, &known, unknown)?;
+    let mut value = None;
+    for (_, _, number) in &known {
+        let (wanted, next) = match (operations[*number].action, operations[*number].told) {
+            (_, Told::Stale) => continue, // that it was another value then is the other checker's to say
+            (Action::Read { value }, _) => (value, value),
+            (Action::Swap { from, to }, _) => (from, Some(to)),
+        };
+        explain(value, wanted, &mut unknown).ok_or(Broken::Answer(*number))?;
+        value = next;
+    }
     times(operations, &known)
 }
 
-fn answers(
-    operations: &[Operation],
-    known: &[(u64, bool, usize)],
-    mut unknown: std::collections::HashMap<u64, Option<u64>>,
-) -> Result<(), Broken> {
-    let mut value = None;
-    for (_, _, number) in known {
-        let operation = &operations[*number];
-        let wanted = match operation.action {
-            Action::Read { value } => value,
-            Action::Swap { from, .. } => from,
-        };
-        match operation.told {
-            Told::Stale => continue, // that it was another value then is the other checker's to say
-            Told::Done | Told::Unknown => {}
-        }
-        if wanted != value && !explained(value, wanted, &mut unknown) {
-            return Err(Broken::Answer(*number));
-        }
-        value = match operation.action {
-            Action::Swap { to, .. } => Some(to),
-            Action::Read { value } => value,
-        };
+/// Uses up the writes of unknown outcome that lead from one value to the other; `None` if there are no such writes.
+fn explain(from: Option<u64>, mut to: Option<u64>, unknown: &mut HashMap<u64, Option<u64>>) -> Option<()> {
+    while to != from {
+        to = unknown.remove(&to?)?;
     }
-    Ok(())
-}
-
-/// Whether operations of unknown outcome lead from one value to the other. Each counts once.
-fn explained(
-    from: Option<u64>,
-    to: Option<u64>,
-    unknown: &mut std::collections::HashMap<u64, Option<u64>>,
-) -> bool {
-    let (mut at, mut path) = (to, Vec::new());
-    while at != from {
-        let Some(before) = at.and_then(|value| unknown.get(&value)) else {
-            return false;
-        };
-        path.extend(at);
-        at = *before;
-    }
-    for value in path {
-        unknown.remove(&value);
-    }
-    true
+    Some(())
 }
 
 /// In the order of their indexes no operation may have begun only after one with a later index had its answer.
 fn times(operations: &[Operation], known: &[(u64, bool, usize)]) -> Result<(), Broken> {
-    // From the end: the earliest answer of all that come later.
+    // From the end: the earliest answer of all that come later, and the number of its operation.
     let mut earliest: Option<(u64, usize)> = None;
-    for group in known
-        .chunk_by(|one, other| (one.0, one.1) == (other.0, other.1))
-        .rev()
-    {
-        for (_, _, number) in group {
-            if let Some((answer, later)) = earliest
-                && answer < operations[*number].called
-            {
-                return Err(Broken::Time(later, *number));
-            }
+    let groups = known.chunk_by(|one, other| (one.0, one.1) == (other.0, other.1));
+    for group in groups.rev() {
+        let numbers = group.iter().map(|(_, _, number)| *number);
+        if let Some((answer, later)) = earliest
+            && let Some(number) = numbers.clone().find(|it| answer < operations[*it].called)
+        {
+            return Err(Broken::Time(later, number));
         }
-        let first = group
-            .iter()
-            .map(|(_, _, number)| (operations[*number].returned, *number))
-            .min();
-        earliest = match (earliest, first) {
-            (Some(one), Some(other)) => Some(one.min(other)),
-            (one, other) => one.or(other),
-        };
+        let answers = numbers.map(|number| (operations[number].returned, number));
+        earliest = answers.chain(earliest).min();
     }
     Ok(())
 }

@@ -23,34 +23,23 @@ impl Partitions {
     /// Runs so many seeds of each shape and prints a table.
     pub(super) fn run(&self, out: &mut impl Write) -> anyhow::Result<Verdict> {
         let seeds = self.seeds;
+        let head = row("shape", ["p50", "p99", "max"].map(str::to_owned), "changes");
         writeln!(
             out,
-            "{:<12} {:>9} {:>9} {:>9} {:>9}  {seeds} seeds each; ms to the next acknowledged write",
-            "shape", "p50", "p99", "max", "changes"
+            "{head}  {seeds} seeds each; ms to the next acknowledged write"
         )?;
         let mut verdict = Verdict::Pass;
         for shape in Shape::ALL {
             let mut courses: Vec<(u64, Course)> = Vec::new();
-            sweep(
-                0..seeds,
-                jobs(self.jobs),
-                |seed| (seed, partition::run(*shape, seed)),
-                |course| {
-                    courses.push(course);
-                    true
-                },
-            );
+            let run = |seed| (seed, partition::run(*shape, seed));
+            sweep(0..seeds, jobs(self.jobs), run, |course| {
+                courses.push(course);
+                true
+            });
             courses.sort_by_key(|(_, course)| course.first_write.unwrap_or(Duration::MAX));
             let changes = courses.iter().map(|(_, it)| it.leader_changes).max();
-            writeln!(
-                out,
-                "{:<12} {:>9} {:>9} {:>9} {:>9}",
-                format!("{shape:?}"),
-                at(&courses, 50),
-                at(&courses, 99),
-                at(&courses, 100),
-                changes.unwrap_or_default()
-            )?;
+            let times = [50, 99, 100].map(|percent| at(&courses, percent));
+            writeln!(out, "{}", row(&format!("{shape:?}"), times, changes.unwrap_or(0)))?;
             for (seed, course) in courses.iter().filter(|(_, course)| !course.holds()) {
                 verdict = Verdict::Violation;
                 writeln!(out, "  seed {seed}: {course:?}")?;
@@ -60,15 +49,15 @@ impl Partitions {
     }
 }
 
+fn row(shape: &str, [p50, p99, max]: [String; 3], changes: impl std::fmt::Display) -> String {
+    format!("{shape:<12} {p50:>9} {p99:>9} {max:>9} {changes:>9}")
+}
+
 /// The time that so many in a hundred do not exceed, in milliseconds.
 fn at(sorted: &[(u64, Course)], percent: usize) -> String {
-    match sorted
-        .get(rank(sorted.len(), percent))
-        .and_then(|(_, course)| course.first_write)
-    {
-        Some(time) => time.as_millis().to_string(),
-        None => "never".to_owned(),
-    }
+    let course = sorted.get(rank(sorted.len(), percent));
+    let time = course.and_then(|(_, course)| course.first_write);
+    time.map_or("never".to_owned(), |time| time.as_millis().to_string())
 }
 
 #[cfg(test)]

@@ -32,6 +32,8 @@ enum Finder {
     Tests,
 }
 
+/// How the output names [`Finder::Tests`].
+const TESTS: &str = "the tests of `ca::rotation`";
 /// In it tasks move from node to node while others call them.
 const SERVICES_CALL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios/services-call.yml");
 
@@ -90,11 +92,12 @@ impl Planted {
         let mut taken = Vec::new();
         let mut missed = 0;
         for bug in &bugs {
-            let name = format!("{bug:?}");
+            let mut shown = None;
             let (found, by) = match finder(*bug) {
                 Finder::Seeds(level) => match self.first(*bug, level) {
                     Some((seed, rule)) => {
                         taken.push(seed + 1);
+                        shown = Some(plan(level, seed)).filter(|_| bugs.len() == 1);
                         (true, format!("seed {seed}: {rule}"))
                     }
                     None => (false, format!("{} seeds", self.seeds)),
@@ -104,38 +107,28 @@ impl Planted {
                     let code = Verdict::Violation.exit_code().into();
                     (fails(command.args(line), Some(*bug), code)?, line.join(" "))
                 }
-                Finder::Tests => (
-                    fails(&mut tests(), Some(*bug), 101)?,
-                    "the tests of `ca::rotation`".to_owned(),
-                ),
+                Finder::Tests => (fails(&mut tests(), Some(*bug), 101)?, TESTS.to_owned()),
             };
             missed += usize::from(!found);
-            writeln!(
-                out,
-                "{name:<28} {} by {by}",
-                if found { "found" } else { "NOT FOUND" }
-            )?;
-            if let (true, Finder::Seeds(level), [_], Some(after)) =
-                (found, finder(*bug), &*bugs, taken.last())
-            {
+            let (name, verdict) = (format!("{bug:?}"), if found { "found" } else { "NOT FOUND" });
+            writeln!(out, "{name:<28} {verdict} by {by}")?;
+            if let Some(plan) = shown {
                 plant(Some(*bug));
-                shortest(plan(level, after - 1), out)?;
+                shortest(plan, out)?;
                 plant(None);
             }
         }
         taken.sort_unstable();
         if let (Some(median), Some(most)) = (taken.get(taken.len() / 2), taken.last()) {
+            let (found, all) = (bugs.len() - missed, bugs.len());
             writeln!(
                 out,
-                "{} of {} found; seeds it took: median {median}, most {most}",
-                bugs.len() - missed,
-                bugs.len()
+                "{found} of {all} found; seeds it took: median {median}, most {most}"
             )?;
         }
-        Ok(if missed == 0 {
-            Verdict::Pass
-        } else {
-            Verdict::Violation
+        Ok(match missed {
+            0 => Verdict::Pass,
+            _ => Verdict::Violation,
         })
     }
 

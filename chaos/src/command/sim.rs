@@ -1,7 +1,6 @@
 //! `bulkhead-chaos sim`: many seeds, or one again, of replicas or of whole programs.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -131,32 +130,25 @@ impl Sim {
         let end = self.from.saturating_add(self.seeds);
         let start = now();
         let (mut counts, mut done, mut elapsed_us) = (Counts::default(), 0_u64, 0_u64);
-        let mut all_broken = Vec::new();
-        sweep(
-            self.from..end,
-            jobs(self.jobs),
-            |seed| self.plan(level, seed).run(),
-            |report| {
-                counts.add(&report.counts);
-                done += 1;
-                elapsed_us += report.elapsed_us;
-                all_broken.extend(broken(&report));
-                let failed: BTreeSet<u64> = all_broken.iter().map(|(seed, _)| *seed).collect();
-                if done.is_multiple_of(progress) {
-                    eprintln!("{done} of {} seeds, {} failed", self.seeds, failed.len());
-                }
-                failed.len() < ENOUGH
-            },
-        );
+        let (mut all_broken, mut failed) = (Vec::new(), 0);
+        let run = |seed| self.plan(level, seed).run();
+        sweep(self.from..end, jobs(self.jobs), run, |report| {
+            counts.add(&report.counts);
+            done += 1;
+            failed += usize::from(!report.violations.is_empty());
+            elapsed_us += report.elapsed_us;
+            all_broken.extend(broken(&report));
+            if done.is_multiple_of(progress) {
+                eprintln!("{done} of {} seeds, {failed} failed", self.seeds);
+            }
+            failed < ENOUGH
+        });
         all_broken.sort_by_key(|(seed, violation)| (*seed, violation.at_us));
         say(&all_broken, out)?;
         let seeds = Seeds::new((self.from, done), &all_broken, elapsed_us, start.elapsed());
         let (plan, report) = match seeds.failed.first() {
             Some(seed) => shortest(self.plan(level, *seed), out)?,
-            None => {
-                let plan = self.plan(level, end - 1);
-                (plan.clone(), plan.run())
-            }
+            None => (self.plan(level, end - 1), self.plan(level, end - 1).run()),
         };
         writeln!(
             out,
@@ -228,19 +220,18 @@ fn command(plan: &Plan) -> String {
         Level::Wire => " --level wire",
     };
     let mut command = format!("bulkhead-chaos sim{level} --replay {}", plan.seed);
-    // Writing to a string never fails.
     if !plan.without.is_empty() {
         let numbers: Vec<String> = plan.without.iter().map(ToString::to_string).collect();
-        let _written = write!(command, " --without {}", numbers.join(","));
+        command += &format!(" --without {}", numbers.join(","));
     }
     if (plan.members, plan.workers) != (usual.members, usual.workers) {
-        let _written = write!(command, " --nodes {}+{}", plan.members, plan.workers);
+        command += &format!(" --nodes {}+{}", plan.members, plan.workers);
     }
     if plan.clients != usual.clients {
-        let _written = write!(command, " --clients {}", plan.clients);
+        command += &format!(" --clients {}", plan.clients);
     }
     if plan.trouble != usual.trouble {
-        let _written = write!(command, " --trouble {}", plan.trouble.as_millis());
+        command += &format!(" --trouble {}", plan.trouble.as_millis());
     }
     command
 }
