@@ -96,11 +96,6 @@ impl History {
         u64::try_from(self.clock.monotonic().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Milliseconds since 1970, as all programs of the run have it.
-    pub(crate) fn wall_millis(&self) -> u64 {
-        self.clock.wall_millis()
-    }
-
     pub(crate) fn count(&self, tried: Tried) {
         self.did().counts.count(tried, 1);
     }

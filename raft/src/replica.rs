@@ -15,9 +15,9 @@ use std::time::Duration;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::Outcome;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use openraft::async_runtime::{WatchReceiver as _, WatchSender as _};
 use openraft::errors::{ClientWriteError, Fatal as RaftFatal, LinearizableReadError, RaftError};
-use openraft::network::{NetSnapshot, RaftNetworkFactory};
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ReadPolicy};
 use tokio::sync::Semaphore;
@@ -192,23 +192,18 @@ impl Replica {
     ///
     /// # Errors
     /// [`StartError`].
-    pub async fn start<N>(parts: Parts<N>) -> Result<Self, StartError>
-    where
-        N: RaftNetworkFactory<TypeConfig>,
-        N::Network: NetSnapshot<TypeConfig, SnapshotData = State>,
-    {
-        let seed = u64::from_le_bytes(random(&*parts.store.entropy)?);
-        let store = parts.store.clone();
-        let opened = parts.blocking.run(move || Ok(LogStore::open(&store)));
-        let log = opened.await.map_err(StartError::Thread)??;
-        seeded(seed, Self::assemble(parts, log)).await
+    pub fn start(parts: Parts) -> BoxFuture<'static, Result<Self, StartError>> {
+        // Boxed, so that consensus is compiled here, and not again in each crate that starts a replica.
+        Box::pin(async move {
+            let seed = u64::from_le_bytes(random(&*parts.store.entropy)?);
+            let store = parts.store.clone();
+            let opened = parts.blocking.run(move || Ok(LogStore::open(&store)));
+            let log = opened.await.map_err(StartError::Thread)??;
+            seeded(seed, Self::assemble(parts, log)).await
+        })
     }
 
-    async fn assemble<N>(parts: Parts<N>, log: LogStore) -> Result<Self, StartError>
-    where
-        N: RaftNetworkFactory<TypeConfig>,
-        N::Network: NetSnapshot<TypeConfig, SnapshotData = State>,
-    {
+    async fn assemble(parts: Parts, log: LogStore) -> Result<Self, StartError> {
         let Parts { store, timing, .. } = parts;
         let member = store.sealing.member;
         parts.witness.opened(member, log.durable());

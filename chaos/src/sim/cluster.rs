@@ -1,197 +1,130 @@
-//! The machines of a run: each a disk that outlives its program, and a replica while that runs.
+//! The machines of a run. Each has a disk that outlives its program, and a replica while that program runs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bulkhead_proto::NodeId;
+use bulkhead_manager::refusal::chain;
+use bulkhead_proto::planted::{Bug, planted};
+use bulkhead_proto::wire::RaftMessage;
+use bulkhead_proto::{ClusterId, Method, NodeId};
 use bulkhead_raft::encryption::{DataKeys, Sealing};
-use bulkhead_raft::file_system::{Fault, SimFileSystem};
-use bulkhead_raft::log_store::{Flushing, Options};
+use bulkhead_raft::file_system::SimFileSystem;
 use bulkhead_raft::runtime::{Blocking, Gate};
 use bulkhead_raft::store::Store;
-use bulkhead_raft::transport::Acknowledged;
+use bulkhead_raft::transport::{Binding, Network, RaftService, Witness};
 use bulkhead_raft::{Fatal, Member, Parts, Reconciled, Replica, Timing};
-use futures::FutureExt as _;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Extensions, Status};
 
 use super::Plan;
 use super::dice::Dice;
-use super::network::{End, Port, Switch};
-use super::record::{Record, What};
-use super::replace::Wanted;
+use super::fault::Ending;
+use super::network::{Links, Port, Unauthenticated};
+use super::record::{Record, Report, Seen, What};
+use super::world::SimClock;
 use crate::counts::Tried;
 use crate::rules::Rule;
 
 /// The folder of log and snapshot on each disk.
 const FOLDER: &str = "/raft";
+/// What every message and every store of a run is bound to.
+pub(super) const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
+pub(super) const EPOCH: u64 = 1;
+
+/// One life of a member's program: after a restart it is another one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Life {
+    pub(super) member: u64,
+    number: u64,
+}
 
 /// A program that runs, or is stopped.
-#[derive(Clone, Debug)]
-struct Running {
-    life: u64,
-    replica: Replica,
-    gate: Gate,
+pub(super) struct Program {
+    pub(super) life: Life,
+    pub(super) replica: Replica,
+    pub(super) service: RaftService,
+    /// Closed while the program is stopped. What it is sent meanwhile waits for it.
+    pub(super) gate: Gate,
 }
 
-/// The replicas that run, for clients. Clones share it.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Live(Arc<Mutex<BTreeMap<u64, Running>>>);
-
-impl Live {
-    fn with<T>(&self, act: impl FnOnce(&mut BTreeMap<u64, Running>) -> T) -> T {
-        act(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+impl Program {
+    /// Hands it a call of one message, and drops the answer.
+    pub(super) async fn hear(&self, method: Method, message: RaftMessage) -> Result<(), Status> {
+        let answers = self
+            .service
+            .serve(method, Extensions::new(), stream::iter([Ok(message)]).boxed());
+        answers.await?.try_next().await.map(drop)
     }
 
-    pub(super) fn members(&self) -> Vec<u64> {
-        self.with(|live| live.keys().copied().collect())
-    }
-
-    pub(super) fn get(&self, member: u64) -> Option<Replica> {
-        self.with(|live| live.get(&member).map(|it| it.replica.clone()))
-    }
-
-    /// What a member's program runs behind; open where it does not run.
-    pub(super) fn gate(&self, member: u64) -> Gate {
-        self.with(|live| live.get(&member).map(|it| it.gate.clone()))
-            .unwrap_or_default()
-    }
-
-    /// The replica that may act as the leader of the newest term.
-    pub(super) fn leader(&self) -> Option<(u64, Replica)> {
-        self.with(|live| {
-            let leading = live.iter().filter_map(|(member, it)| {
-                let term = it.replica.leadership().borrow().leading?;
-                Some((term, *member, it.replica.clone()))
-            });
-            leading
-                .max_by_key(|(term, ..)| *term)
-                .map(|(_, member, replica)| (member, replica))
-        })
-    }
-
-    /// The newest term that anybody knows.
-    fn newest_term(&self) -> u64 {
-        self.with(|live| live.values().map(|it| it.replica.members().term).max())
-            .unwrap_or(0)
-    }
-
-    fn insert(&self, end: End, replica: Replica, gate: Gate) {
-        let life = end.life;
-        self.with(|live| live.insert(end.member, Running { life, replica, gate }));
-    }
-
-    fn remove(&self, end: End) {
-        self.with(|live| {
-            if live.get(&end.member).is_some_and(|it| it.life == end.life) {
-                live.remove(&end.member);
-            }
-        });
+    /// The term in which it may act as the leader.
+    pub(super) fn leading(&self) -> Option<u64> {
+        self.replica.leadership().borrow().leading
     }
 }
 
-struct Machine {
-    disk: SimFileSystem,
+/// Clones share the disk and the program.
+#[derive(Clone, Default)]
+pub(super) struct Machine {
+    pub(super) disk: SimFileSystem,
     /// While it is closed no flush of the disk ends.
-    stall: Gate,
-    life: u64,
-    running: Option<(Replica, Gate, Vec<JoinHandle<()>>)>,
+    pub(super) stall: Gate,
+    lives: u64,
+    pub(super) program: Option<Arc<Program>>,
 }
 
-impl Machine {
-    fn new() -> Self {
-        Self {
-            disk: SimFileSystem::new(),
-            stall: Gate::default(),
-            life: 0,
-            running: None,
-        }
-    }
-}
-
-/// How a program ends.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Ending {
-    /// Killed: what it wrote, synced or not, is with the system.
-    Killed,
-    /// The machine lost power: of what was not synced, any part is gone.
-    PowerLost,
-}
-
-/// All machines.
+/// All machines, and the network between them.
 pub(super) struct Cluster {
-    plan: Plan,
-    dice: Dice,
-    record: Record,
-    pub(super) switch: Switch,
-    pub(super) live: Live,
-    /// The members that the cluster is to have.
-    pub(super) wanted: Wanted,
-    machines: BTreeMap<u64, Machine>,
-    /// Faults that go on by themselves.
-    later: Vec<JoinHandle<()>>,
+    pub(super) record: Record,
+    /// Decides how long messages take.
+    pub(super) delays: Dice,
+    /// Decides what a disk keeps when it loses power.
+    crashes: Dice,
+    /// By member id. These are the members that the cluster is to have.
+    machines: Mutex<BTreeMap<u64, Machine>>,
+    links: Mutex<Links>,
 }
 
-pub(super) fn member(id: u64) -> Member {
-    let mut node = [0; 16];
-    node[8..].copy_from_slice(&id.to_be_bytes());
+fn member(id: u64) -> Member {
     Member {
-        node: NodeId::from_bytes(node),
+        node: NodeId::from_bytes(u128::from(id).to_be_bytes()),
         address: format!("m{id}"),
     }
 }
 
-/// Flushes that take 50 µs to `slowest`, and as long as the disk is stalled.
-fn delayed(dice: Dice, slowest: u64, stall: Gate) -> Flushing {
-    Flushing::Delayed(Arc::new(move || {
-        let (delay, stall) = (dice.micros(50, slowest), stall.clone());
-        async move {
-            sleep(delay).await;
-            stall.passes().await;
-        }
-        .boxed()
-    }))
-}
-
 impl Cluster {
-    pub(super) fn new(plan: Plan, record: Record) -> Self {
-        let switch = Switch::new(Dice::new(plan.seed, 1), record.clone());
-        let machines = (1..=plan.members).map(|id| (id, Machine::new()));
-        Self {
-            dice: Dice::new(plan.seed, 2),
-            machines: machines.collect(),
-            live: Live::default(),
-            wanted: Wanted::new(1..=plan.members),
-            later: Vec::new(),
-            plan,
-            record,
-            switch,
+    /// Starts every machine, and makes them one cluster of voters. Where that fails, the record says so.
+    pub(super) async fn found(plan: Plan) -> Arc<Self> {
+        let cluster = Arc::new(Self {
+            delays: Dice::new(plan.seed, 1),
+            crashes: Dice::new(plan.seed, 2),
+            machines: Mutex::default(),
+            links: Mutex::default(),
+            record: Record::new(plan, SimClock::Tokio(Instant::now())),
+        });
+        for id in 1..=cluster.record.plan.members {
+            cluster.boot(id).await;
         }
+        if let Some(first) = cluster.program(1)
+            && let Err(why) = cluster.make_voters(&first.replica).await
+        {
+            cluster.record.violation(Rule::ServesAgain, why);
+        }
+        cluster
     }
 
-    /// Starts every machine, and makes them one cluster of voters: learners first.
-    pub(super) async fn found(&mut self) {
-        for id in 1..=self.plan.members {
-            self.boot(id).await;
-        }
-        let Some(first) = self.live.get(1) else { return };
-        if let Err(error) = first.initialise(member(1)).await {
-            return self
-                .record
-                .violation(Rule::ServesAgain, format_args!("no cluster: {error}"));
-        }
-        let desired: BTreeSet<u64> = (1..=self.plan.members).collect();
+    async fn make_voters(&self, first: &Replica) -> Result<(), String> {
+        let initialised = first.initialise(member(1)).await;
+        initialised.map_err(|error| format!("no cluster: {error}"))?;
+        let desired = BTreeSet::from_iter(self.ids());
         let late = Instant::now() + Duration::from_secs(30);
         while first.members().voters != desired {
             if Instant::now() > late {
-                return self.record.violation(
-                    Rule::ServesAgain,
-                    format_args!("not all became voters: {:?}", first.members()),
-                );
+                return Err(format!("not all became voters: {:?}", first.members()));
             }
-            for id in 2..=self.plan.members {
+            for id in 2..=self.record.plan.members {
                 if let Err(error) = first.add_learner(id, member(id)).await {
                     self.record.note(format_args!("m{id} is no learner yet: {error}"));
                     sleep(Duration::from_millis(50)).await;
@@ -200,22 +133,70 @@ impl Cluster {
             while first.reconcile_voters(&desired).await == Ok(Reconciled::Moved) {}
         }
         self.record.note("all vote");
+        Ok(())
     }
 
-    /// Starts a machine's program on what its disk holds.
-    pub(super) async fn boot(&mut self, id: u64) {
-        let Some(machine) = self.machines.get_mut(&id) else {
-            return;
-        };
-        machine.life += 1;
-        let end = End {
+    /// Ends every program, and closes the record.
+    pub(super) async fn finish(&self) -> Report {
+        for id in self.ids() {
+            self.stop(id, Ending::Killed).await;
+        }
+        self.record.report()
+    }
+
+    pub(super) fn links(&self) -> MutexGuard<'_, Links> {
+        self.links.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn machines(&self) -> MutexGuard<'_, BTreeMap<u64, Machine>> {
+        self.machines.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The member ids of all machines.
+    pub(super) fn ids(&self) -> Vec<u64> {
+        self.machines().keys().copied().collect()
+    }
+
+    pub(super) fn program(&self, member: u64) -> Option<Arc<Program>> {
+        self.machines().get(&member)?.program.clone()
+    }
+
+    /// The programs that run, in the order of their member ids.
+    pub(super) fn programs(&self) -> Vec<Arc<Program>> {
+        self.machines()
+            .values()
+            .filter_map(|it| it.program.clone())
+            .collect()
+    }
+
+    pub(super) fn runs(&self, life: Life) -> bool {
+        self.program(life.member).is_some_and(|it| it.life == life)
+    }
+
+    /// The program that may act as the leader of the newest term.
+    pub(super) fn leader(&self) -> Option<Arc<Program>> {
+        let leading = self
+            .programs()
+            .into_iter()
+            .filter_map(|it| Some((it.leading()?, it)));
+        leading.max_by_key(|(term, _)| *term).map(|(_, leader)| leader)
+    }
+
+    /// Starts a machine's program on what its disk holds. An id that no machine has gets a new one.
+    async fn boot(self: &Arc<Self>, id: u64) {
+        self.machines().entry(id).or_default().lives += 1;
+        let (machine, plan) = (self.machines()[&id].clone(), &self.record.plan);
+        let life = Life {
             member: id,
-            life: machine.life,
+            number: machine.lives,
         };
-        let seed = self.plan.seed ^ (id << 32) ^ (machine.life << 48);
-        let entropy = Dice::new(seed, 3);
-        let flushes = Dice::new(seed, 4);
-        let gate = Gate::default();
+        let seed = plan.seed_of(id, machine.lives);
+        let binding = Binding {
+            cluster: CLUSTER,
+            epoch: EPOCH,
+            member: id,
+        };
+        let (cluster, witness, gate) = (self.clone(), Witness::default(), Gate::default());
         let parts = Parts {
             store: Store {
                 fs: Arc::new(machine.disk.mounted()),
@@ -223,222 +204,159 @@ impl Cluster {
                 sealing: Sealing {
                     keys: Arc::new(DataKeys::new(&[7; 32], None)),
                     store: [id.to_le_bytes()[0]; 16],
-                    cluster_epoch: 1,
+                    cluster_epoch: EPOCH,
                     member: id,
                 },
-                entropy: Arc::new(entropy),
-                log: Options {
-                    segment_bytes: self.plan.segment_bytes,
-                    flushing: delayed(flushes, self.plan.flush_micros, machine.stall.clone()),
-                    ..Options::default()
-                },
+                entropy: Arc::new(Dice::new(seed, 3)),
+                log: plan.log(seed, machine.stall),
             },
-            network: Port {
-                switch: self.switch.clone(),
-                me: end,
-                acknowledged: Acknowledged::default(),
-            },
+            network: Network::new(Port { cluster, me: life }, binding, witness.clone()),
             timing: Timing {
-                snapshot_every: self.plan.snapshot_every,
-                keep: self.plan.keep,
                 snapshot_wait: Duration::from_secs(5),
-                events: self.plan.events,
-                ..Timing::default()
+                events: plan.events,
+                ..plan.timing()
             },
             blocking: Blocking::Inline,
-            witness: Default::default(),
+            witness: witness.clone(),
         };
         // A folder that a simulated power loss took away is made again; whatever was acknowledged in it was synced.
-        match gate.clone().hold(Box::pin(Replica::start(parts))).await {
-            Ok(replica) => {
-                self.switch.plug(end, replica.raft().clone(), gate.clone());
-                self.live.insert(end, replica.clone(), gate.clone());
-                self.record.note(format_args!("m{id} runs"));
-                self.record.event(What::Runs { member: id });
-                let watchers = self.watch(end, &replica);
-                if let Some(machine) = self.machines.get_mut(&id) {
-                    machine.running = Some((replica, gate, watchers));
-                }
-            }
+        let replica = match gate.clone().hold(Replica::start(parts)).await {
+            Ok(replica) => replica,
             Err(error) => {
-                let chain = std::iter::successors(std::error::Error::source(&error), |it| it.source());
-                let why: Vec<String> = chain.map(ToString::to_string).collect();
-                self.record.violation(
-                    Rule::StartsAgain,
-                    format_args!("m{id} does not start: {error} {why:?}"),
-                );
+                let why = format!("m{id} does not start: {}", chain(&error));
+                return self.record.violation(Rule::StartsAgain, why);
             }
+        };
+        let program = Arc::new(Program {
+            life,
+            service: RaftService::new(&replica, binding, Arc::new(Unauthenticated), witness),
+            replica,
+            gate,
+        });
+        self.machines().entry(id).or_default().program = Some(program.clone());
+        self.record.note(format_args!("m{id} runs"));
+        self.record.event(What::Runs { member: id });
+        tokio::spawn(self.clone().observe(program));
+    }
+
+    /// Holds everything that a replica shows against the rules, and ends the program if its replica stops by itself.
+    async fn observe(self: Arc<Self>, program: Arc<Program>) {
+        let (id, replica, record) = (program.life.member, &program.replica, &self.record);
+        let (mut seen, mut stopped) = (Seen::default(), pin!(replica.stopped()));
+        let fatal = loop {
+            // A leader that was deposed meanwhile need not know what its successor acknowledged.
+            if let Some(term) = record.look(replica, id, &mut seen)
+                && self.programs().iter().all(|it| it.replica.members().term <= term)
+            {
+                record.serves(id, term, replica.index());
+            }
+            // Each simulated millisecond: waiting on the replica's watches would wake in no fixed order.
+            match timeout(Duration::from_millis(1), &mut stopped).await {
+                _ if !self.runs(program.life) => return,
+                Ok(fatal) => break fatal,
+                Err(_) => {}
+            }
+        };
+        match fatal {
+            Fatal::Panicked => record.violation(Rule::NoPanic, format_args!("m{id}: consensus panicked")),
+            Fatal::Store(why) => {
+                record.count(Tried::DiskFailures);
+                record.note(format_args!("m{id} stopped: {why}"));
+            }
+            Fatal::Stopped => {}
         }
+        self.stop(id, Ending::Killed).await;
     }
 
-    /// Everything that a replica shows is looked at.
-    fn watch(&self, end: End, replica: &Replica) -> Vec<JoinHandle<()>> {
-        let id = end.member;
-        // Looked at each simulated millisecond: waiting on the replica's watches would wake in no fixed order.
-        let (record, seen, live) = (self.record.clone(), replica.clone(), self.live.clone());
-        let looking = tokio::spawn(async move {
-            let (mut index, mut leads) = (None, None);
-            loop {
-                let state = seen.state();
-                if index.replace(state.index()) != Some(state.index()) {
-                    record.state(id, &state);
-                }
-                let leading = seen.leadership().borrow().leading;
-                if leads != leading {
-                    leads = leading;
-                    match leading {
-                        Some(term) => {
-                            record.leads(id, term);
-                            // One that was deposed meanwhile need not know what its successor acknowledged.
-                            if live.newest_term() <= term {
-                                record.serves(id, term, state.index());
-                            }
-                        }
-                        None => record.event(What::Follows { member: id }),
-                    }
-                }
-                sleep(Duration::from_millis(1)).await;
-            }
-        });
-        let (record, seen, live, switch) = (
-            self.record.clone(),
-            replica.clone(),
-            self.live.clone(),
-            self.switch.clone(),
-        );
-        let end_of = tokio::spawn(async move {
-            match seen.stopped().await {
-                Fatal::Panicked => record.violation(Rule::NoPanic, format_args!("m{id}: consensus panicked")),
-                Fatal::Store(why) => {
-                    record.count(Tried::DiskFailures);
-                    record.note(format_args!("m{id} stopped: {why}"));
-                }
-                Fatal::Stopped => {}
-            }
-            // As its program does: it ends.
-            record.event(What::Ends { member: id });
-            switch.unplug(end);
-            live.remove(end);
-        });
-        vec![looking, end_of]
-    }
-
-    /// Ends a machine's program.
-    pub(super) async fn stop(&mut self, id: u64, how: Ending) {
-        let Some(machine) = self.machines.get_mut(&id) else {
-            return;
-        };
-        let end = End {
-            member: id,
-            life: machine.life,
-        };
-        self.switch.unplug(end);
-        self.live.remove(end);
-        let dice = self.dice.clone();
+    /// Ends a machine's program, if it runs. The disk loses power in any case, if that is how it ends.
+    pub(super) async fn stop(&self, id: u64, how: Ending) {
+        let machine = self.machines()[&id].clone();
+        self.machines().entry(id).or_default().program = None;
         match how {
             Ending::Killed => machine.disk.kill(),
-            Ending::PowerLost => machine.disk.crash(&mut |count| dice.below(count)),
+            Ending::PowerLost => machine.disk.crash(&mut |count| self.crashes.below(count)),
         }
         machine.stall.open();
-        if let Some((replica, gate, watchers)) = machine.running.take() {
+        if let Some(program) = machine.program {
             self.record.event(What::Ends { member: id });
-            for watcher in watchers {
-                watcher.abort();
-            }
             // What is left of it finds its files dead and its network gone, also where it was stopped.
-            gate.open();
-            replica.shutdown().await;
+            program.gate.open();
+            program.replica.shutdown().await;
         }
     }
 
-    /// Machines whose program does not run.
-    pub(super) fn down(&self) -> Vec<u64> {
-        let live = self.live.members();
-        self.machines
-            .keys()
-            .copied()
-            .filter(|id| !live.contains(id))
-            .collect()
-    }
-
-    /// Starts a machine that is down, or whose replica stopped by itself.
-    pub(super) async fn restart(&mut self, id: u64) {
-        self.stop(id, Ending::Killed).await;
-        self.boot(id).await;
-    }
-
-    /// The machines that there are.
-    pub(super) fn machines(&self) -> Vec<u64> {
-        self.machines.keys().copied().collect()
-    }
-
-    /// Stops a program: nothing of it runs, and it does not know, until so much time went by.
-    pub(super) fn pause(&mut self, id: u64, length: Duration) {
-        if let Some((_, gate, _)) = self.machines.get(&id).and_then(|it| it.running.as_ref()) {
-            let gate = gate.clone();
-            gate.close();
-            self.afterwards(async move {
-                sleep(length).await;
-                gate.open();
-            });
-        }
-    }
-
-    /// No flush of a disk ends before so much time went by.
-    pub(super) fn stall(&mut self, id: u64, length: Duration) {
-        if let Some(machine) = self.machines.get(&id) {
-            let stall = machine.stall.clone();
-            stall.close();
-            self.afterwards(async move {
-                sleep(length).await;
-                stall.open();
-            });
-        }
-    }
-
-    /// A fault that goes on by itself, until all is well.
-    pub(super) fn afterwards(&mut self, fault: impl Future<Output = ()> + Send + 'static) {
-        self.later.push(tokio::spawn(fault));
-    }
-
-    /// What goes on by itself ends; programs and disks go on.
-    pub(super) fn calm(&mut self) {
-        for fault in self.later.drain(..) {
-            fault.abort();
-        }
-        for machine in self.machines.values() {
-            machine.stall.open();
-            if let Some((_, gate, _)) = &machine.running {
-                gate.open();
+    /// Starts the program of every machine on which none runs.
+    pub(super) async fn restart_all(self: &Arc<Self>) {
+        for id in self.ids() {
+            if self.program(id).is_none() {
+                self.stop(id, Ending::Killed).await; // ends a fault of its disk
+                self.boot(id).await;
             }
         }
     }
 
-    /// A machine is lost with its disk; another one takes its place, under an id that nobody had. Its id; none where the
-    /// cluster could not do without the lost one now.
-    pub(super) async fn replace(&mut self, id: u64) -> Option<u64> {
-        let whole = self.down().is_empty() && self.wanted.all_vote(&self.live);
-        if !whole || self.machines.len() < 3 {
+    /// A machine is lost with its disk, and another one takes its place, under an id that nobody had. Gives that id, or does
+    /// nothing if the cluster could not do without the machine now.
+    pub(super) async fn replace(self: &Arc<Self>, lost: u64) -> Option<u64> {
+        let ids = self.ids();
+        if ids.len() < 3 || self.programs().len() < ids.len() || !self.all_vote(&self.leader()?.replica) {
             return None;
         }
-        self.stop(id, Ending::PowerLost).await;
-        self.machines.remove(&id);
-        let new = self.wanted.replace(id);
-        self.machines.insert(new, Machine::new());
+        let new = if planted(Bug::ReusesMemberId) {
+            lost
+        } else {
+            ids.last()? + 1
+        };
+        self.stop(lost, Ending::PowerLost).await;
+        // The lives go on being counted, so that no ghost of the lost machine is taken for the new one.
+        let lives = self.machines().remove(&lost)?.lives;
+        self.machines().entry(new).or_default().lives = lives;
         self.boot(new).await;
         Some(new)
     }
 
-    pub(super) fn set_fault(&self, id: u64, fault: Fault) {
-        if let Some(machine) = self.machines.get(&id) {
-            machine.disk.set_fault(fault);
+    /// Whether the leader knows that exactly the machines of now vote.
+    fn all_vote(&self, leader: &Replica) -> bool {
+        let (members, wanted) = (leader.members(), self.ids());
+        let caught_up = |id: &u64| members.matched.get(id).is_some_and(Option::is_some);
+        members.voters.iter().eq(&wanted)
+            && members.learners.is_empty()
+            && !members.joint
+            && wanted.iter().all(|id| *id == leader.member() || caught_up(id))
+    }
+
+    /// Makes the machines of now the voters, under any leader and for ever, as the manager that leads does.
+    pub(super) async fn keep_members(self: Arc<Self>) {
+        loop {
+            sleep(Duration::from_millis(100)).await;
+            let Some(leader) = self.leader().filter(|it| !self.all_vote(&it.replica)) else {
+                continue;
+            };
+            let (known, wanted) = (leader.replica.members(), BTreeSet::from_iter(self.ids()));
+            if known.voters.len() < wanted.len() {
+                let why = format!("only {:?} vote while {wanted:?} are to", known.voters);
+                self.record.violation(Rule::VotersStay, why);
+            }
+            // Whatever fails here is tried again under whoever leads then.
+            let _tried_again = match wanted.iter().find(|id| !known.nodes.contains_key(*id)) {
+                Some(id) => leader.replica.add_learner(*id, member(*id)).await,
+                None => leader.replica.reconcile_voters(&wanted).await.map(drop),
+            };
         }
     }
 
-    /// The same after so many more changes of the disk, which may be in the midst of a flush.
-    pub(super) fn set_fault_after(&self, id: u64, changes: u64, fault: Fault) {
-        if let Some(machine) = self.machines.get(&id) {
-            machine.disk.set_fault_after(changes, fault);
+    /// Waits until all replicas have come to one state, which has to hold the history.
+    pub(super) async fn agree(&self) {
+        let replicas = self
+            .programs()
+            .into_iter()
+            .map(|it| (it.life.member, it.replica.clone()));
+        let (replicas, late) = (Vec::from_iter(replicas), Instant::now() + super::AGREE);
+        while let Err(why) = self.record.agree(&replicas, replicas.len()) {
+            if Instant::now() > late {
+                return self.record.violation(Rule::Converges, why);
+            }
+            sleep(Duration::from_millis(20)).await;
         }
     }
 }

@@ -1,6 +1,5 @@
 //! Random numbers of one part of a run. Each part has its own, so that one more roll in one moves no other.
 
-use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -9,14 +8,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 
 /// Clones share one sequence.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct Dice(Arc<Mutex<SmallRng>>);
-
-impl fmt::Debug for Dice {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Dice")
-    }
-}
 
 impl Dice {
     /// The dice of a part of a run.
@@ -52,8 +45,8 @@ impl Dice {
     }
 
     /// One of these.
-    pub(crate) fn pick<T: Copy>(&self, from: &[T]) -> Option<T> {
-        (!from.is_empty()).then(|| from[self.below(from.len())])
+    pub(crate) fn pick<T: Clone>(&self, from: &[T]) -> Option<T> {
+        (!from.is_empty()).then(|| from[self.below(from.len())].clone())
     }
 }
 

@@ -1,4 +1,4 @@
-//! What goes wrong in simulations: [`KINDS`] has an entry for each kind of fault, and [`Strikes`] draws from it in a seeded order. How
+//! What goes wrong in simulations: [`KINDS`] has an entry for each kind of fault, and [`Strike::draw`] draws from it in a seeded order. How
 //! a fault is done is for the two nemeses to know: of replicas ([`super::nemesis`]), and of whole programs ([`crate::wire`]).
 
 use std::iter::repeat_n;
@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::dice::Dice;
 use super::record::{Record, What};
-use super::{Level, Plan};
+use super::{Level, Shape};
 
 /// A kind of fault, or its end.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
@@ -105,7 +105,7 @@ pub(crate) struct Kind {
     /// How often it is among what a strike is drawn from, of replicas and of whole programs. Healing and restarting are more often
     /// there, or the cluster would mostly stand still.
     often: (usize, usize),
-    whom: Whom,
+    pub(crate) whom: Whom,
     pub(crate) lasts: Lasts,
 }
 
@@ -155,6 +155,28 @@ impl Fault {
         let mut kinds = KINDS.iter();
         kinds.find(|it| it.fault == self).expect("each has an entry")
     }
+
+    /// The shape that it gives the network, if it does. Whom it hits is the first there.
+    pub(crate) fn shape(self) -> Option<Shape> {
+        match self {
+            Fault::Bridge => Some(Shape::Bridge),
+            Fault::Ring => Some(Shape::Ring),
+            Fault::Chain => Some(Shape::Chain),
+            Fault::IsolateLeader => Some(Shape::FirstAlone),
+            Fault::OneWay | Fault::LeaderDeaf => Some(Shape::FirstDeaf),
+            Fault::LeaderMute => Some(Shape::FirstMute),
+            _ => None,
+        }
+    }
+}
+
+/// How a program ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Ending {
+    /// Killed: what it wrote, synced or not, is with the system.
+    Killed,
+    /// The machine lost power: of what was not synced, any part is gone, and so is every task.
+    PowerLost,
 }
 
 /// The dice of strikes are those of parts from here on.
@@ -164,14 +186,7 @@ const FIRST_TURN: u64 = 400_000;
 /// In a hundred strikes at replicas.
 const TURNS: usize = 6;
 
-/// What strikes at a cluster. Each strike has dice of its own, so that leaving one out changes no other.
-pub(crate) struct Strikes {
-    plan: Plan,
-    record: Record,
-    number: u32,
-}
-
-/// One strike.
+/// One fault that is injected. Each strike has dice of its own, so that leaving one out changes no other.
 pub(crate) struct Strike {
     pub(crate) fault: Fault,
     /// The manager or worker that it is for, by its id; nobody: the network or all, or there is no leader now.
@@ -179,35 +194,20 @@ pub(crate) struct Strike {
     pub(crate) dice: Dice,
 }
 
-impl Strikes {
-    pub(crate) fn new(plan: &Plan, record: &Record) -> Self {
-        Self {
-            plan: plan.clone(),
-            record: record.clone(),
-            number: 0,
-        }
-    }
-
-    /// The next one, unless it is left out; `managers` are those whose programs can be hit.
-    pub(crate) fn next(&mut self, leader: Option<u64>, managers: &[u64]) -> Option<Strike> {
-        self.number += 1;
-        self.record.strikes(self.number);
-        if self.plan.without.contains(&self.number) {
+impl Strike {
+    /// The next strike of a run, unless it is left out; `managers` are those whose programs can be hit.
+    pub(crate) fn draw(record: &Record, leader: Option<u64>, managers: &[u64]) -> Option<Strike> {
+        let (plan, number) = (&record.plan, record.next_strike());
+        if plan.without.contains(&number) {
             return None;
         }
-        let (seed, number) = (self.plan.seed, u64::from(self.number));
-        let dice = Dice::new(seed, FIRST_PART + number);
-        let often = |kind: &Kind| match self.plan.level {
-            Level::Core => kind.often.0,
-            Level::Wire => kind.often.1,
+        let dice = Dice::new(plan.seed, FIRST_PART + u64::from(number));
+        let often = |kind: &Kind| match plan.level {
+            Level::Core => repeat_n(kind.fault, kind.often.0),
+            Level::Wire => repeat_n(kind.fault, kind.often.1),
         };
-        let drawn: Vec<Fault> = KINDS
-            .iter()
-            .flat_map(|kind| repeat_n(kind.fault, often(kind)))
-            .collect();
-        let mut fault = dice.pick(&drawn)?;
-        let turns = Dice::new(seed, FIRST_TURN + number).percent(TURNS);
-        if turns && self.plan.level == Level::Core {
+        let mut fault = dice.pick(&Vec::from_iter(KINDS.iter().flat_map(often)))?;
+        if plan.level == Level::Core && Dice::new(plan.seed, FIRST_TURN + u64::from(number)).percent(TURNS) {
             fault = Fault::Hostile;
         }
         let manager = dice.pick(managers);
@@ -215,14 +215,13 @@ impl Strikes {
             Whom::All => None,
             Whom::Leader => leader,
             Whom::Manager => manager,
-            Whom::Worker => dice.pick(&Vec::from_iter(1..=self.plan.workers)),
+            Whom::Worker => dice.pick(&Vec::from_iter(1..=plan.workers)),
         };
-        self.record
-            .note(format_args!("strike {number}: {fault:?} {whom:?}"));
+        record.note(format_args!("strike {number}: {fault:?} {whom:?}"));
         // The picture has a lane for each manager.
         if fault.kind().whom != Whom::Worker {
-            self.record.event(What::Strike {
-                number: self.number,
+            record.event(What::Strike {
+                number,
                 fault,
                 member: whom,
             });

@@ -8,19 +8,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bulkhead_proto::wire::{Kind, Sealed, Secret, change::Change as Step};
+use bulkhead_proto::wire::{Sealed, Secret};
+use bulkhead_raft::Timing;
 use bulkhead_raft::log_store::Options;
-use bulkhead_raft::state::{Key, State};
-use bulkhead_raft::{Replica, Timing};
+use bulkhead_raft::state::{create, replace};
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::runtime::Builder;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::client::{id, object, register_of, secret, transaction};
-use super::cluster::{Cluster, Ending, Live};
-use super::record::{Record, What};
-use super::{Plan, agree, record};
+use super::Plan;
+use super::client::{id, secret, transaction, value_of};
+use super::cluster::Cluster;
 use crate::rules::Rule;
 
 /// Clients, each of which writes its next value once the last one was acknowledged. Fewer than a replica takes at once.
@@ -66,149 +65,97 @@ pub(crate) fn run(snapshot_every: u64, enough: impl Fn(Duration, usize) -> bool)
         ..Plan::of_replicas(0)
     };
     let runtime = Builder::new_multi_thread().enable_time().build();
-    runtime
-        .expect("threads for the cluster")
-        .block_on(flood(plan, enough))
+    let runtime = runtime.expect("threads for the cluster");
+    runtime.block_on(async { flood(Cluster::found(plan).await, enough).await })
 }
 
-async fn flood(plan: Plan, enough: impl Fn(Duration, usize) -> bool) -> Course {
-    let record = record(&plan);
-    let mut cluster = Cluster::new(plan, record.clone());
-    cluster.found().await;
-    let clients = if record.violated() { 0 } else { CLIENTS };
-    let stop = Arc::new(AtomicBool::new(false));
-    let start = Instant::now();
-    let clients: Vec<JoinHandle<Writer>> = (1..=clients)
-        .map(|number| tokio::spawn(Writer::new(number, &cluster.live).run(stop.clone())))
-        .collect();
+async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) -> Course {
+    let (record, stop, start) = (&cluster.record, Arc::new(AtomicBool::new(false)), Instant::now());
+    let clients = (1..=CLIENTS).map(|number| write(number, cluster.clone(), stop.clone()));
+    let mut clients = JoinSet::from_iter(clients);
     let mut snapshots = BTreeSet::new();
     while !enough(start.elapsed(), snapshots.len()) && !record.violated() {
         sleep(LOOK).await;
-        for replica in replicas(&cluster) {
-            let last = replica.raft().metrics().borrow_watched().snapshot;
-            snapshots.extend(last.map(|it| (replica.member(), it.index)));
+        for program in cluster.programs() {
+            let last = program.replica.raft().metrics().borrow_watched().snapshot;
+            snapshots.extend(last.map(|it| (program.life.member, it.index)));
         }
     }
     stop.store(true, Ordering::Relaxed);
-    let took = start.elapsed();
-    let mut writers = Vec::new();
-    for client in clients {
-        match client.await {
+    let (took, mut writers) = (start.elapsed(), Vec::new());
+    while let Some(ended) = clients.join_next().await {
+        match ended {
             Ok(writer) => writers.push(writer),
             Err(_) => record.violation(Rule::NoPanic, "a client panicked"),
         }
     }
-    if replicas(&cluster).len() < cluster.machines().len() {
+    if cluster.programs().len() < cluster.ids().len() {
         record.violation(Rule::StartsAgain, "a replica stopped by itself");
     }
-    agree(&cluster, &record).await;
-    for replica in replicas(&cluster) {
-        let state = replica.state();
+    cluster.agree().await;
+    for program in cluster.programs() {
+        let (member, state) = (program.life.member, program.replica.state());
         for writer in &writers {
-            writer.check(replica.member(), &state, &record);
+            let (number, acknowledged) = (writer.number, writer.acknowledged);
+            // What was acknowledged last is there, or what was sent after it.
+            let there = value_of(&state, id(number, 0)).unwrap_or(0);
+            if !(u64::from(acknowledged)..=u64::from(writer.sent)).contains(&there) {
+                let why = format!("m{member} has value {there} of client {number}, not {acknowledged}");
+                record.violation(Rule::AcknowledgedIsKept, why);
+            }
         }
     }
-    for id in cluster.live.members() {
-        cluster.stop(id, Ending::Killed).await;
-    }
-    let report = record.report(0);
-    let leaders = report.events.iter();
-    let leaders = leaders.filter(|event| matches!(event.what, What::Leads { .. }));
-    let leader_changes = leaders.count().saturating_sub(1);
-    let failed = writers.iter().map(|it| it.failed).sum();
+    let report = cluster.finish().await;
+    let sent: u64 = writers.iter().map(|it| u64::from(it.sent)).sum();
     let mut latencies: Vec<u32> = writers.into_iter().flat_map(|it| it.latencies).collect();
     latencies.sort_unstable();
     Course {
         took,
+        failed: sent - latencies.len() as u64,
         latencies,
-        failed,
-        leader_changes,
+        leader_changes: report.leaders_after(0).saturating_sub(1),
         snapshots: snapshots.len(),
         violations: report.violations.iter().map(ToString::to_string).collect(),
     }
 }
 
-fn replicas(cluster: &Cluster) -> Vec<Replica> {
-    let members = cluster.live.members();
-    members
-        .into_iter()
-        .filter_map(|id| cluster.live.get(id))
-        .collect()
-}
-
-/// One client, and the object that it alone writes.
+/// What one client did with the object that it alone writes.
+#[derive(Default)]
 struct Writer {
     number: u64,
-    live: Live,
-    /// The last value that was sent, and the last one that was acknowledged.
+    /// The last value that was sent, and the last one that was acknowledged. Values count from 1.
     sent: u32,
     acknowledged: u32,
-    failed: u64,
     latencies: Vec<u32>,
 }
 
-impl Writer {
-    fn new(number: u64, live: &Live) -> Self {
-        Self {
-            number,
-            live: live.clone(),
-            sent: 0,
-            acknowledged: 0,
-            failed: 0,
-            latencies: Vec::new(),
-        }
-    }
-
-    fn object(&self) -> Secret {
-        Secret {
+async fn write(number: u64, cluster: Arc<Cluster>, stop: Arc<AtomicBool>) -> Writer {
+    let mut did = Writer::default();
+    while !stop.load(Ordering::Relaxed) {
+        let Some(leader) = cluster.leader() else {
+            sleep(AGAIN).await;
+            continue;
+        };
+        did.sent += 1;
+        let object = Secret {
             value: Some(Sealed {
                 ciphertext: vec![0xA5; VALUE_BYTES],
                 ..Sealed::default()
             }),
-            ..secret(id(self.number, 0), self.sent)
-        }
-    }
-
-    async fn run(mut self, stop: Arc<AtomicBool>) -> Self {
-        while !stop.load(Ordering::Relaxed) {
-            let Some((_, leader)) = self.live.leader() else {
-                sleep(AGAIN).await;
-                continue;
-            };
-            self.sent += 1;
-            let key = Key::new(Kind::Secret, id(self.number, 0));
-            let step = match leader.state().get(key) {
-                Some(_) => Step::Replace(object(self.object())),
-                None => Step::Create(object(self.object())),
-            };
-            let bytes = transaction(id(self.number, self.sent.into()), Vec::new(), step);
-            let begun = Instant::now();
-            match leader.propose(bytes).await {
-                Ok(outcome) if outcome.rejection.is_none() => {
-                    self.acknowledged = self.sent;
-                    self.latencies
-                        .push(u32::try_from(begun.elapsed().as_micros()).unwrap_or(u32::MAX));
-                }
-                _ => {
-                    self.failed += 1;
-                    sleep(AGAIN).await;
-                }
+            ..secret(id(number, 0), did.sent)
+        };
+        let exists = value_of(&leader.replica.state(), id(number, 0)).is_some();
+        let change = if exists { replace(object) } else { create(object) };
+        let bytes = transaction(id(number, did.sent.into()), Vec::new(), change);
+        let begun = Instant::now();
+        match leader.replica.propose(bytes).await {
+            Ok(outcome) if outcome.rejection.is_none() => {
+                did.acknowledged = did.sent;
+                let took = u32::try_from(begun.elapsed().as_micros());
+                did.latencies.push(took.unwrap_or(u32::MAX));
             }
-        }
-        self
-    }
-
-    /// What was acknowledged last is there, or what was sent after it.
-    fn check(&self, member: u64, state: &State, record: &Record) {
-        let there = register_of(state, id(self.number, 0)).map_or(0, |(_, value)| value);
-        if !(u64::from(self.acknowledged)..=u64::from(self.sent)).contains(&there) {
-            record.violation(
-                Rule::AcknowledgedIsKept,
-                format_args!(
-                    "m{member} has value {there} of client {}, which was told that {} is there",
-                    self.number, self.acknowledged
-                ),
-            );
+            _ => sleep(AGAIN).await,
         }
     }
+    Writer { number, ..did }
 }

@@ -1,22 +1,21 @@
-//! A hostile member: its replica goes on as it is, and beside it somebody says over Raft whatever can be written down.
+//! A hostile member. Its replica goes on honestly, and beside it a liar sends any Raft message that can be encoded.
 //!
-//! It asks the others under numbers of all kinds, and refuses what it is asked by inventions. Left out is what Raft cannot hold
-//! against a member: that it grants two votes in one term, or acknowledges what it does not have; and against a leader, which it is by
-//! saying so: that it sends entries, a snapshot or a commit of its own, or takes entries away.
+//! The liar sends requests with numbers of all kinds, and replaces some of its replica's answers with refusals that it makes up.
+//! It leaves out what Raft cannot defend against: granting two votes in one term, acknowledging entries that it does not have,
+//! and, as the leader that it claims to be, sending entries, snapshots or commits of its own, or taking entries away.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_raft::transport::{Bounds, Refused};
-use bulkhead_raft::{LogId, Raft, TypeConfig, Vote, log_id};
-use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
-};
+use bulkhead_proto::Method;
+use bulkhead_proto::wire::{AppendEntries, Appended, Ballot, EntryId, LeaderVote, RaftMessage};
+use bulkhead_raft::transport::Bounds;
+use prost::Message as _;
 use tokio::time::{sleep, timeout};
 
+use super::cluster::{CLUSTER, Cluster, EPOCH};
 use super::dice::Dice;
-use super::network::Switch;
-use super::record::Record;
+use super::network::Port;
 use crate::counts::Tried;
 
 /// An entry from here on is in no log: naming it takes nothing away.
@@ -44,119 +43,119 @@ impl Liar {
         }
     }
 
-    fn term(&self, bounds: &Bounds) -> u64 {
-        self.about(&[0, 0, bounds.term, u64::MAX])
+    fn term(&self) -> u64 {
+        self.about(&[0, 0, Bounds::now().term, u64::MAX])
     }
 
     /// An entry that is nowhere; mostly one that there could be in that term.
-    fn entry(&self, bounds: &Bounds, in_term: u64) -> LogId {
-        let index = self.about(&[2 * NOWHERE, 2 * NOWHERE, bounds.index, u64::MAX]);
-        let term = self.term(bounds);
-        let fits = self.dice.percent(90);
-        log_id(if fits { term.min(in_term) } else { term }, index)
-    }
-
-    fn maybe_entry(&self, bounds: &Bounds, in_term: u64) -> Option<LogId> {
-        self.dice.percent(50).then(|| self.entry(bounds, in_term))
-    }
-
-    /// Mostly its own.
-    fn vote(&self, bounds: &Bounds, leads: bool) -> Vote {
-        let own = self.dice.percent(90);
-        let member = if own { self.member } else { self.anybody() };
-        match self.dice.percent(90) == leads {
-            true => Vote::new_committed(self.term(bounds), member),
-            false => Vote::new(self.term(bounds), member),
-        }
+    fn entry(&self, in_term: u64) -> EntryId {
+        let index = self.about(&[2 * NOWHERE, 2 * NOWHERE, Bounds::now().index, u64::MAX]);
+        let latest = if self.dice.percent(90) { in_term } else { u64::MAX };
+        let term = self.term().min(latest);
+        EntryId { term, index }
     }
 
     fn anybody(&self) -> u64 {
         self.dice.below(MEMBERS) as u64
     }
 
-    fn any_vote(&self, bounds: &Bounds) -> Vote {
-        let (term, member) = (self.term(bounds), self.anybody());
-        match self.dice.percent(50) {
-            true => Vote::new_committed(term, member),
-            false => Vote::new(term, member),
+    fn any_vote(&self) -> LeaderVote {
+        LeaderVote {
+            term: self.term(),
+            member: self.anybody(),
+            committed: self.dice.percent(50),
         }
     }
 
-    /// Says something to a member, which looks at it as it does at all messages.
-    async fn say(&self, bounds: &Bounds, to: u64, raft: Raft) -> Result<(), Refused> {
-        let (asks, leads) = (self.vote(bounds, false), self.vote(bounds, true));
-        let request = VoteRequest {
-            vote: asks,
-            last_log_id: self.maybe_entry(bounds, asks.leader_id().term),
-            leadership_transfer: self.dice.percent(50),
+    /// A request to a member, mostly under the liar's own vote and in the role that the method is for.
+    fn request(&self, to: u64) -> (Method, Vec<u8>) {
+        let methods = [
+            Method::RaftVote,
+            Method::RaftPreVote,
+            Method::RaftAppend,
+            Method::RaftTransferLeader,
+        ];
+        let method = methods[self.dice.below(methods.len())];
+        let leads = matches!(method, Method::RaftAppend | Method::RaftTransferLeader);
+        let term = self.term();
+        let vote = Some(LeaderVote {
+            term,
+            member: if self.dice.percent(90) {
+                self.member
+            } else {
+                self.anybody()
+            },
+            committed: self.dice.percent(90) == leads,
+        });
+        let (last, yes) = (
+            self.dice.percent(50).then(|| self.entry(term)),
+            self.dice.percent(50),
+        );
+        let append = AppendEntries {
+            vote,
+            previous: last,
+            ..AppendEntries::default()
         };
-        let previous = self.maybe_entry(bounds, leads.leader_id().term);
-        // What becomes of it is for the rules to say.
-        match self.dice.below(4) {
-            0 => {
-                bounds.vote(self.member, &request)?;
-                let _answer = raft.vote(request).await;
-            }
-            1 => {
-                bounds.vote(self.member, &request)?;
-                let _answer = raft.pre_vote(request).await;
-            }
-            2 => {
-                let append = AppendEntriesRequest::<TypeConfig> {
-                    vote: leads,
-                    prev_log_id: previous,
-                    entries: Vec::new(),
-                    leader_commit: None,
-                };
-                bounds.append(self.member, &append)?;
-                let _answer = raft.append_entries(append).await;
-            }
-            _ => {
-                let transfer = TransferLeaderRequest::new(leads, to, previous);
-                bounds.transfer(self.member, &transfer)?;
-                let _answer = raft.handle_transfer_leader(transfer).await;
-            }
+        match method {
+            Method::RaftAppend => (method, append.encode_to_vec()),
+            _ => (method, Ballot { vote, last, yes, to }.encode_to_vec()),
         }
-        Ok(())
     }
 
-    /// Goes on until it is stopped.
-    pub(super) async fn run(self, switch: Switch, record: Record) {
+    /// Sends requests to the other members while its own program runs, until the task is aborted.
+    pub(super) async fn run(self, cluster: Arc<Cluster>) {
         loop {
             sleep(self.dice.micros(1_000, 40_000)).await;
-            let to = self.anybody();
-            let Some(raft) = switch.heard_by(self.member, to).await else {
+            let (from, to) = (self.member, self.anybody());
+            let Some(me) = cluster.program(from).map(|it| it.life).filter(|_| to != from) else {
                 continue;
             };
-            let said = timeout(PATIENCE, self.say(&switch.bounds(), to, raft)).await;
-            record.trace(|| format!("m{} lies to m{to}: {said:?}", self.member));
-            record.count(Tried::Lies);
+            let cluster = cluster.clone();
+            let port = Port { cluster, me };
+            let arrived = port.carries(me, to).await;
+            let Some(hearer) = port.cluster.program(to).filter(|_| arrived) else {
+                continue;
+            };
+            let (method, payload) = self.request(to);
+            let message = RaftMessage {
+                payload: payload.into(),
+                cluster_id: CLUSTER.to_wire(),
+                epoch: EPOCH,
+                from,
+                to,
+                ..RaftMessage::default()
+            };
+            // What becomes of it is for the rules to say.
+            let said = timeout(PATIENCE, hearer.hear(method, message)).await;
+            port.cluster
+                .record
+                .trace(|| format!("m{from} lies to m{to}: {said:?}"));
+            port.cluster.record.count(Tried::Lies);
         }
     }
 
-    /// What a candidate is answered: now and then a refusal that is made up.
-    pub(super) fn voted(
-        &self,
-        bounds: &Bounds,
-        answer: VoteResponse<TypeConfig>,
-    ) -> VoteResponse<TypeConfig> {
-        match self.dice.percent(50) {
-            true => VoteResponse::new(self.any_vote(bounds), self.maybe_entry(bounds, u64::MAX), false),
-            false => answer,
-        }
-    }
-
-    /// What a leader is answered: now and then a refusal that is made up, or an entry that there is not.
-    pub(super) fn appended(
-        &self,
-        bounds: &Bounds,
-        answer: StreamAppendResult<TypeConfig>,
-    ) -> StreamAppendResult<TypeConfig> {
-        match self.dice.below(30) {
-            0 => Err(StreamAppendError::HigherVote(self.any_vote(bounds))),
-            1 => Err(StreamAppendError::Conflict(self.entry(bounds, u64::MAX))),
-            2 => Ok(Some(self.entry(bounds, u64::MAX))),
-            _ => answer,
-        }
+    /// Now and then replaces an answer of its replica: with a refusal that is made up, or an entry that does not exist.
+    pub(super) fn answer(&self, method: Method, honest: RaftMessage) -> RaftMessage {
+        let payload = match method {
+            Method::RaftVote | Method::RaftPreVote if self.dice.percent(50) => {
+                let refusal = Ballot {
+                    vote: Some(self.any_vote()),
+                    last: self.dice.percent(50).then(|| self.entry(u64::MAX)),
+                    ..Ballot::default()
+                };
+                refusal.encode_to_vec().into()
+            }
+            Method::RaftAppend if self.dice.percent(10) => {
+                let mut lie = Appended::default();
+                match self.dice.below(3) {
+                    0 => lie.higher = Some(self.any_vote()),
+                    1 => lie.conflict = Some(self.entry(u64::MAX)),
+                    _ => lie.matched = Some(self.entry(u64::MAX)),
+                }
+                lie.encode_to_vec().into()
+            }
+            _ => return honest,
+        };
+        RaftMessage { payload, ..honest }
     }
 }

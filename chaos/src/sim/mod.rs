@@ -14,35 +14,40 @@ mod nemesis;
 mod network;
 pub(crate) mod partition;
 pub(crate) mod record;
-mod replace;
-mod shape;
+pub(crate) mod shape;
 pub(crate) mod shrink;
 pub(crate) mod sweep;
 #[cfg(test)]
 pub(crate) mod tests;
 mod watched;
+pub(crate) mod world;
 
 use std::collections::BTreeSet;
-use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_identity::seam::Clock;
+use bulkhead_raft::Timing;
+use bulkhead_raft::log_store::{Flushing, Options};
+use bulkhead_raft::runtime::{Gate, seeded};
 use serde::Serialize;
 use tokio::runtime::Builder;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::client::Client;
 use self::cluster::Cluster;
 use self::dice::Dice;
-use self::nemesis::{Nemesis, heal};
-use self::record::{Record, Report, What};
+use self::nemesis::Nemesis;
+use self::record::Report;
 pub(crate) use self::shape::Shape;
-use self::watched::Watcher;
+use self::world::SimClock;
 use crate::rules::Rule;
+use crate::settled::SERVES;
 
 /// Clients that watch, beside those that write and read.
 const WATCHERS: u64 = 4;
+/// Once all is well the replicas come to one state within this time.
+pub(crate) const AGREE: Duration = Duration::from_secs(20);
 /// The wall clock when every run begins, in milliseconds since 1970.
 pub(crate) const START_MS: u64 = 1_767_225_600_000;
 
@@ -155,108 +160,103 @@ impl Plan {
         }
     }
 
+    /// The seed of one life of a machine's program, so that each life has dice of its own.
+    pub(crate) fn seed_of(&self, machine: u64, life: u64) -> u64 {
+        self.seed ^ (machine << 32) ^ (life << 48)
+    }
+
+    /// The log of a program with this seed. A flush takes from 50 µs to the slowest time, and waits while `stall` is closed.
+    pub(crate) fn log(&self, seed: u64, stall: Gate) -> Options {
+        let (dice, slowest) = (Dice::new(seed, 4), self.flush_micros);
+        Options {
+            segment_bytes: self.segment_bytes,
+            flushing: Flushing::Delayed(Arc::new(move || {
+                let (delay, stall) = (sleep(dice.micros(50, slowest)), stall.clone());
+                Box::pin(stall.hold(delay))
+            })),
+            ..Options::default()
+        }
+    }
+
+    /// When replicas make snapshots, and what they keep.
+    pub(crate) fn timing(&self) -> Timing {
+        Timing {
+            snapshot_every: self.snapshot_every,
+            keep: self.keep,
+            ..Timing::default()
+        }
+    }
+
     /// Runs it from beginning to end.
     pub(crate) fn run(self) -> Report {
         match self.level {
-            Level::Core => alone(self.seed, simulate(self)),
+            Level::Core => alone(self, simulate),
             Level::Wire => crate::wire::run(self),
         }
     }
 }
 
-/// The clocks of all replicas: right, and the same everywhere. It stands still but while every one waits.
-#[derive(Clone, Copy, Debug)]
-struct Paused(Instant);
-
-impl Clock for Paused {
-    fn wall_millis(&self) -> u64 {
-        START_MS + u64::try_from(self.0.elapsed().as_millis()).unwrap_or(u64::MAX - START_MS)
-    }
-
-    fn monotonic(&self) -> Duration {
-        self.0.elapsed()
-    }
-}
-
-/// The record of a run that begins now.
-fn record(plan: &Plan) -> Record {
-    Record::new(plan, Paused(Instant::now()))
-}
-
-/// Runs a simulation in this thread, on a clock that jumps from one event to the next.
-fn alone<T>(seed: u64, simulation: impl Future<Output = T>) -> T {
+/// Founds a cluster and runs a simulation of it in this thread, on a clock that jumps from one event to the next.
+fn alone<T>(plan: Plan, simulation: impl AsyncFnOnce(Arc<Cluster>) -> T) -> T {
     let runtime = Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
-        .build()
-        .expect("it needs nothing of the system");
-    runtime.block_on(bulkhead_raft::runtime::seeded(seed, simulation))
+        .build();
+    let runtime = runtime.expect("it needs nothing of the system");
+    runtime.block_on(seeded(plan.seed, async {
+        // The transport asks the system for the time, to know which terms there can be.
+        let _up = world::put_up(plan.seed, SimClock::Tokio(Instant::now()));
+        simulation(Cluster::found(plan).await).await
+    }))
 }
 
-async fn simulate(plan: Plan) -> Report {
-    let (record, seed) = (record(&plan), plan.seed);
-    let mut cluster = Cluster::new(plan.clone(), record.clone());
-    cluster.found().await;
-    if !record.violated() {
-        let clients = clients(&plan, &cluster, &record);
-        let keeper = tokio::spawn(replace::keep(
-            cluster.live.clone(),
-            cluster.wanted.clone(),
-            record.clone(),
+async fn simulate(cluster: Arc<Cluster>) -> Report {
+    let (record, plan) = (&cluster.record, &cluster.record.plan);
+    if record.violated() {
+        return cluster.finish().await;
+    }
+    let mut clients = JoinSet::new();
+    for number in 1..=plan.clients {
+        clients.spawn(Client::new(number, &cluster).run());
+    }
+    for number in 1..=WATCHERS {
+        clients.spawn(watched::watch(
+            cluster.clone(),
+            Dice::new(plan.seed, 200 + number),
         ));
-        trouble(&plan, &mut cluster, &record).await;
-        recover(&plan, &mut cluster, &record).await;
-        for client in clients {
-            client.abort();
-            if client.await.is_err_and(|ended| ended.is_panic()) {
-                record.violation(Rule::NoPanic, "a client panicked");
-            }
-        }
-        agree(&cluster, &record).await;
-        keeper.abort();
-        let _cancelled = keeper.await;
-        record.check_contended();
     }
-    for id in cluster.live.members() {
-        cluster.stop(id, cluster::Ending::Killed).await;
-    }
-    record.report(seed)
-}
-
-fn clients(plan: &Plan, cluster: &Cluster, record: &Record) -> Vec<JoinHandle<()>> {
-    let client = |number| Client::new(number, Dice::new(plan.seed, 100 + number), &cluster.live, record);
-    let watcher = |number| Watcher::new(Dice::new(plan.seed, 200 + number), &cluster.live, record);
-    let clients = (1..=plan.clients).map(|number| tokio::spawn(client(number).run()));
-    let watchers = (1..=WATCHERS).map(|number| tokio::spawn(watcher(number).run()));
-    clients.chain(watchers).collect()
-}
-
-/// Things go wrong.
-async fn trouble(plan: &Plan, cluster: &mut Cluster, record: &Record) {
-    let mut nemesis = Nemesis::new(plan, record);
-    let pauses = Dice::new(plan.seed, 5);
-    let over = Instant::now() + plan.trouble;
+    let keeper = tokio::spawn(cluster.clone().keep_members());
+    let mut nemesis = Nemesis::new(cluster.clone());
+    let (pauses, over) = (Dice::new(plan.seed, 5), Instant::now() + plan.trouble);
     while Instant::now() < over && !record.violated() {
         sleep(pauses.micros(50_000, 700_000)).await;
         if plan.faults {
-            nemesis.strike(cluster).await;
+            nemesis.strike().await;
         }
     }
+    nemesis.heal();
+    record.all_is_well();
+    cluster.restart_all().await;
+    serves(&cluster).await;
+    clients.abort_all();
+    while let Some(ended) = clients.join_next().await {
+        if ended.is_err_and(|ended| ended.is_panic()) {
+            record.violation(Rule::NoPanic, "a client panicked");
+        }
+    }
+    cluster.agree().await;
+    keeper.abort();
+    record.check_contended();
+    cluster.finish().await
 }
 
-/// Everything works again; a write must be served within ten seconds.
-async fn recover(plan: &Plan, cluster: &mut Cluster, record: &Record) {
-    heal(cluster);
-    record.note("all is well again");
-    record.event(What::AllIsWell);
-    for id in cluster.down() {
-        cluster.restart(id).await;
-    }
-    let mut client = Client::new(1_000, Dice::new(plan.seed, 6), &cluster.live, record);
-    let served = timeout(Duration::from_secs(10), async {
+/// Once everything works again, a write must be served soon.
+async fn serves(cluster: &Arc<Cluster>) {
+    let mut client = Client::new(1_000, cluster);
+    let served = timeout(SERVES, async {
         loop {
-            if let Some((_, leader)) = client.live.leader()
-                && client.write(&leader).await.is_some()
+            if let Some(leader) = cluster.leader()
+                && client.write(&leader).await
             {
                 return;
             }
@@ -264,49 +264,9 @@ async fn recover(plan: &Plan, cluster: &mut Cluster, record: &Record) {
         }
     });
     if served.await.is_err() {
-        let members: Vec<_> = cluster
-            .live
-            .members()
-            .into_iter()
-            .filter_map(|id| Some((id, cluster.live.get(id)?.members())))
-            .collect();
-        record.violation(
-            Rule::ServesAgain,
-            format_args!("no write was served after everything healed: {members:?}"),
-        );
-    }
-}
-
-/// All replicas come to one state, and it holds the history.
-async fn agree(cluster: &Cluster, record: &Record) {
-    let replicas: Vec<_> = cluster
-        .live
-        .members()
-        .into_iter()
-        .filter_map(|id| cluster.live.get(id))
-        .collect();
-    let agreed = timeout(Duration::from_secs(20), async {
-        loop {
-            let last = replicas.iter().filter_map(|it| it.members().last_log).max();
-            let states: Vec<_> = replicas.iter().map(bulkhead_raft::Replica::state).collect();
-            if states.iter().all(|state| Some(state.index()) == last) {
-                return states;
-            }
-            sleep(Duration::from_millis(20)).await;
-        }
-    });
-    let Ok(states) = agreed.await else {
-        let at: Vec<_> = replicas
-            .iter()
-            .map(|it| (it.member(), it.index(), it.members()))
-            .collect();
-        return record.violation(
-            Rule::Converges,
-            format_args!("the replicas did not come to one state: {at:?}"),
-        );
-    };
-    for (replica, state) in replicas.iter().zip(states) {
-        record.state(replica.member(), &state);
-        record.check_made(replica.member(), &state);
+        let programs = cluster.programs();
+        let members = Vec::from_iter(programs.iter().map(|it| (it.life.member, it.replica.members())));
+        let why = format!("no write was served after everything healed: {members:?}");
+        cluster.record.violation(Rule::ServesAgain, why);
     }
 }

@@ -1,15 +1,16 @@
 //! A network that falls into parts while clients write: when the next write is acknowledged, and who leads how often.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::client::Client;
-use super::cluster::{Cluster, Ending};
+use super::cluster::Cluster;
 use super::dice::Dice;
-use super::record::What;
-use super::{Plan, Shape, record};
+use super::nemesis::partition;
+use super::{Plan, Shape};
 
 /// All goes well for so long before.
 const BEFORE: Duration = Duration::from_secs(1);
@@ -48,62 +49,39 @@ pub(crate) fn run(shape: Shape, seed: u64) -> Course {
         faults: false,
         ..Plan::of_replicas(seed)
     };
-    super::alone(seed, simulate(shape, plan))
+    super::alone(plan, async |cluster| simulate(shape, cluster).await)
 }
 
-async fn simulate(shape: Shape, plan: Plan) -> Course {
-    let record = record(&plan);
-    let mut cluster = Cluster::new(plan.clone(), record.clone());
-    cluster.found().await;
-    let dice = Dice::new(plan.seed, 50);
-    let client = |member| {
-        let client = Client::new(member, Dice::new(plan.seed, 100 + member), &cluster.live, &record);
-        tokio::spawn(write(client, member))
-    };
-    let clients: Vec<JoinHandle<()>> = cluster.machines().into_iter().map(client).collect();
+async fn simulate(shape: Shape, cluster: Arc<Cluster>) -> Course {
+    let (history, dice) = (&cluster.record.history, Dice::new(cluster.record.plan.seed, 50));
+    let mut clients = JoinSet::from_iter(cluster.ids().into_iter().map(|id| write(cluster.clone(), id)));
     // Not always at the same point between two signs of life.
     sleep(BEFORE + dice.micros(0, 300_000)).await;
-    let mut members = cluster.machines();
-    dice.shuffle(&mut members);
-    if let Some((leader, _)) = cluster.live.leader().filter(|_| shape.is_about_one()) {
-        members.sort_by_key(|id| *id != leader);
-    }
-    record.note(format_args!("{shape:?} of {members:?}"));
-    let fault_us = record.history.now_us();
-    cluster.switch.cut(shape.cuts(&members));
+    let (leader, fault_us) = (
+        cluster.leader().filter(|_| shape.is_about_one()),
+        history.now_us(),
+    );
+    partition(&cluster, shape, &dice, leader.map(|it| it.life.member));
     sleep(PARTED).await;
-    for client in clients {
-        client.abort();
-        let _cancelled = client.await;
-    }
-    for id in cluster.live.members() {
-        cluster.stop(id, Ending::Killed).await;
-    }
-    let first_write = {
-        let did = record.history.did();
-        let later = did.acks.iter().filter(|ack| ack.sent_us >= fault_us);
-        later
-            .map(|ack| Duration::from_micros(ack.done_us - fault_us))
-            .min()
-    };
-    let violated = record.violated();
-    let events = record.report(plan.seed).events.into_iter();
-    let after = events.filter(|event| event.at_us > fault_us);
+    clients.shutdown().await;
+    let report = cluster.finish().await;
+    let did = history.did();
+    let later = did.acks.iter().filter(|ack| ack.sent_us >= fault_us);
     Course {
-        first_write,
-        leader_changes: after
-            .filter(|event| matches!(event.what, What::Leads { .. }))
-            .count(),
-        violated,
+        first_write: later
+            .map(|ack| Duration::from_micros(ack.done_us - fault_us))
+            .min(),
+        leader_changes: report.leaders_after(fault_us),
+        violated: !report.violations.is_empty(),
     }
 }
 
-/// Writes again and again at a member that says that it leads.
-async fn write(mut client: Client, member: u64) {
+/// Writes again and again at a member, while that says that it leads.
+async fn write(cluster: Arc<Cluster>, member: u64) {
+    let mut client = Client::new(member, &cluster);
     loop {
         sleep(AGAIN).await;
-        let replica = client.live.get(member);
-        if let Some(leader) = replica.filter(|it| it.leadership().borrow().leading.is_some()) {
+        if let Some(leader) = cluster.program(member).filter(|it| it.leading().is_some()) {
             let _acknowledged = client.write(&leader).await;
         }
     }

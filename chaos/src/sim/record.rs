@@ -8,13 +8,13 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bulkhead_identity::seam::Clock;
+use bulkhead_raft::Replica;
 use bulkhead_raft::state::State;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
-use super::fault::Fault;
+use super::fault::{Ending, Fault};
 use super::{Level, Plan};
-use crate::check::Histories;
 use crate::counts::{Counts, Tried};
 use crate::history::History;
 use crate::rules::{Rule, Violation};
@@ -72,9 +72,17 @@ pub(crate) enum What {
     AllIsWell,
 }
 
-#[cfg(test)]
 impl Report {
+    /// How often a member began to lead after this time.
+    pub(super) fn leaders_after(&self, time_us: u64) -> usize {
+        let later = self.events.iter().filter(|event| event.at_us > time_us);
+        later
+            .filter(|event| matches!(event.what, What::Leads { .. }))
+            .count()
+    }
+
     /// The seed, the broken rules and the last of what happened before: what a failing test prints.
+    #[cfg(test)]
     pub(crate) fn explain(&self) -> String {
         let from = self.lines.len().saturating_sub(60);
         let violations: Vec<String> = self.violations.iter().map(ToString::to_string).collect();
@@ -105,21 +113,26 @@ struct Inner {
     strikes: u32,
 }
 
+/// What a replica showed when it was last looked at.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Seen {
+    index: Option<u64>,
+    leading: Option<u64>,
+}
+
 /// The record of a run under way. Clones share it.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
-    level: Level,
-    every_message: bool,
+    pub(crate) plan: Arc<Plan>,
     /// What clients did.
     pub(crate) history: History,
     inner: Arc<Mutex<Inner>>,
 }
 
 impl Record {
-    pub(crate) fn new(plan: &Plan, clock: impl Clock) -> Self {
+    pub(crate) fn new(plan: Plan, clock: impl Clock) -> Self {
         Self {
-            level: plan.level,
-            every_message: plan.every_message,
+            plan: Arc::new(plan),
             history: History::new(Arc::new(clock)),
             inner: Arc::default(),
         }
@@ -149,7 +162,7 @@ impl Record {
 
     /// Something happened that only a search for the first difference of two runs wants to see.
     pub(crate) fn trace(&self, what: impl FnOnce() -> String) {
-        if self.every_message {
+        if self.plan.every_message {
             self.note(what());
         }
     }
@@ -170,32 +183,89 @@ impl Record {
         !self.history.did().broken.is_empty()
     }
 
+    /// A fault ends the program of a machine.
+    pub(crate) fn ends(&self, machine: &str, how: Ending) {
+        self.note(format_args!("{machine}: {how:?}"));
+        self.count(match how {
+            Ending::Killed => Tried::Kills,
+            Ending::PowerLost => Tried::PowerLosses,
+        });
+    }
+
+    /// Every fault was taken back.
+    pub(crate) fn all_is_well(&self) {
+        self.note("all is well again");
+        self.event(What::AllIsWell);
+    }
+
+    /// Checks what a replica shows now, where that differs from what it showed before. Gives the term if it has begun to lead.
+    pub(crate) fn look(&self, replica: &Replica, member: u64, seen: &mut Seen) -> Option<u64> {
+        let index = replica.index();
+        if seen.index.replace(index) != Some(index) {
+            self.state(member, &replica.state());
+        }
+        let leading = replica.leadership().borrow().leading;
+        if std::mem::replace(&mut seen.leading, leading) == leading {
+            return None;
+        }
+        match leading {
+            Some(term) => self.leads(member, term),
+            None => self.event(What::Follows { member }),
+        }
+        leading
+    }
+
+    /// Checks the final state: it holds all that was acknowledged and nothing that was refused.
+    ///
+    /// # Errors
+    /// While there are not `count` replicas that have all applied the last entry: how far they are.
+    pub(crate) fn agree(&self, replicas: &[(u64, Replica)], count: usize) -> Result<(), String> {
+        let last = replicas.iter().filter_map(|(_, it)| it.members().last_log).max();
+        let states: Vec<(u64, State)> = replicas.iter().map(|(id, it)| (*id, it.state())).collect();
+        if states.len() != count || states.iter().any(|(_, state)| Some(state.index()) != last) {
+            let at = replicas.iter().map(|(id, it)| (id, it.index(), it.members()));
+            return Err(format!(
+                "the replicas did not come to one state: {:?}",
+                Vec::from_iter(at)
+            ));
+        }
+        for (member, state) in states {
+            self.state(member, &state);
+            let there = state.secrets().map(|secret| secret.name.clone()).collect();
+            let against = self.history.did().against(&there);
+            for (rule, evidence) in against {
+                self.violation(rule, format_args!("at m{member} {evidence}"));
+            }
+        }
+        Ok(())
+    }
+
     /// A replica has this state.
-    pub(crate) fn state(&self, member: u64, state: &State) {
+    fn state(&self, member: u64, state: &State) {
         let (index, digest) = (state.index(), state.digest());
         let mut inner = self.inner();
         // States of whole programs have keys and signatures in them, which no two runs share.
-        if self.level == Level::Core {
+        if self.plan.level == Level::Core {
             inner.hash.update(index.to_be_bytes());
             inner.hash.update(digest);
         }
         let known = *inner.digests.entry(index).or_insert(digest);
         drop(inner);
         if known != digest {
-            self.violation(
-                Rule::OneStatePerIndex,
-                format_args!("m{member} at index {index} has another state"),
-            );
+            let why = format!("m{member} at index {index} has another state");
+            self.violation(Rule::OneStatePerIndex, why);
         }
     }
 
-    /// A strike of this number is due.
-    pub(crate) fn strikes(&self, number: u32) {
-        self.inner().strikes = number;
+    /// The number of the strike that is due, from 1.
+    pub(super) fn next_strike(&self) -> u32 {
+        let mut inner = self.inner();
+        inner.strikes += 1;
+        inner.strikes
     }
 
     /// A member acts as the leader of a term.
-    pub(crate) fn leads(&self, member: u64, term: u64) {
+    fn leads(&self, member: u64, term: u64) {
         self.note(format_args!("m{member} leads term {term}"));
         self.event(What::Leads { member, term });
         let first = self.inner().leaders.insert(term, member);
@@ -213,12 +283,9 @@ impl Record {
     pub(super) fn serves(&self, member: u64, term: u64, index: u64) {
         let newest = self.history.did().newest;
         if index < newest {
-            self.violation(
-                Rule::LeadersAreComplete,
-                format_args!(
-                    "m{member} leads term {term} with what is at {index}, and {newest} was acknowledged"
-                ),
-            );
+            let why =
+                format!("m{member} leads term {term} with what is at {index}, and {newest} was acknowledged");
+            self.violation(Rule::LeadersAreComplete, why);
         }
     }
 
@@ -236,10 +303,8 @@ impl Record {
         inner.told.append(&mut by_index);
         drop(inner);
         if let Some(index) = missed {
-            self.violation(
-                Rule::WatchesTellAll,
-                format_args!("of index {index} a watch was told something else than another"),
-            );
+            let why = format!("of index {index} a watch was told something else than another");
+            self.violation(Rule::WatchesTellAll, why);
         }
     }
 
@@ -248,18 +313,15 @@ impl Record {
         self.count(Tried::Swaps);
         let first = self.inner().swaps.insert((object, version));
         if !first {
-            self.violation(
-                Rule::OneSuccessor,
-                format_args!("two conditional writes on version {version} won"),
-            );
+            let why = format!("two conditional writes on version {version} won");
+            self.violation(Rule::OneSuccessor, why);
         }
     }
 
     /// Whether the objects that clients contended for behaved like registers.
     pub(crate) fn check_contended(&self) {
-        let contended: Histories = std::mem::take(&mut self.history.did().contended);
-        let judged = contended.judge();
         let mut did = self.history.did();
+        let judged = did.contended.judge();
         did.counts.count(Tried::Checked, judged.checked);
         did.counts.count(Tried::Unclear, judged.unclear);
         drop(did);
@@ -268,22 +330,12 @@ impl Record {
         }
     }
 
-    /// Whether a state holds all that was acknowledged and nothing that was refused.
-    pub(crate) fn check_made(&self, member: u64, state: &State) {
-        let there = state.secrets().map(|secret| secret.name.clone()).collect();
-        let against = self.history.did().against(&there);
-        for (rule, evidence) in against {
-            self.violation(rule, format_args!("at m{member} {evidence}"));
-        }
-    }
-
     /// Closes the record.
-    pub(crate) fn report(&self, seed: u64) -> Report {
+    pub(crate) fn report(&self) -> Report {
         let (mut inner, did) = (self.inner(), self.history.did());
-        let digest = std::mem::take(&mut inner.hash).finalize();
         Report {
-            seed,
-            digest: digest.iter().map(|byte| format!("{byte:02x}")).collect(),
+            seed: self.plan.seed,
+            digest: format!("{:x}", std::mem::take(&mut inner.hash).finalize()),
             violations: did.broken.clone(),
             counts: did.counts.clone(),
             lines: std::mem::take(&mut inner.lines),

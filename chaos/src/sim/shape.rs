@@ -1,5 +1,7 @@
 //! Shapes of networks that are in parts: who does not hear whom. Pure.
 
+use super::dice::Dice;
+
 /// A shape of a network. Members stand in a row or in a circle, in the order that they are given in.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Shape {
@@ -30,21 +32,14 @@ impl Shape {
 
     /// Whether one member has a place of its own, which is the first.
     pub(super) fn is_about_one(self) -> bool {
-        match self {
-            Self::Bridge | Self::Ring | Self::Chain => false,
-            Self::FirstAlone | Self::FirstDeaf | Self::FirstMute => true,
-        }
+        matches!(self, Self::FirstAlone | Self::FirstDeaf | Self::FirstMute)
     }
 
     /// Who is not heard by whom: from, to.
-    pub(super) fn cuts(self, members: &[u64]) -> Vec<(u64, u64)> {
-        let count = members.len();
-        let places = 0..count;
-        let pairs = places.flat_map(|from| (0..count).map(move |to| (from, to)));
-        pairs
-            .filter(|(from, to)| from != to && !self.hears(*from, *to, count))
-            .map(|(from, to)| (members[from], members[to]))
-            .collect()
+    pub(crate) fn cuts<T: Copy>(self, members: &[T]) -> Vec<(T, T)> {
+        pairs(members, |from, to| {
+            from != to && !self.hears(from, to, members.len())
+        })
     }
 
     fn hears(self, from: usize, to: usize, count: usize) -> bool {
@@ -59,6 +54,19 @@ impl Shape {
             Self::FirstMute => from != 0,
         }
     }
+}
+
+/// Who is not heard by whom, where the dice put each member on one of two sides.
+pub(crate) fn split<T: Copy>(members: &[T], dice: &Dice) -> Vec<(T, T)> {
+    let sides: Vec<bool> = members.iter().map(|_| dice.percent(50)).collect();
+    pairs(members, |from, to| sides[from] != sides[to])
+}
+
+/// The pairs of members whose places in the list are wanted.
+pub(super) fn pairs<T: Copy>(members: &[T], wanted: impl Fn(usize, usize) -> bool) -> Vec<(T, T)> {
+    let places = (0..members.len()).flat_map(|from| (0..members.len()).map(move |to| (from, to)));
+    let places = places.filter(|(from, to)| wanted(*from, *to));
+    places.map(|(from, to)| (members[from], members[to])).collect()
 }
 
 #[cfg(test)]

@@ -1,82 +1,51 @@
 //! The shortest run that still fails: strikes are left out, halves first, then ever smaller pieces (Zeller and Hildebrandt,
 //! "Simplifying and Isolating Failure-Inducing Input", 2002), then clients and time.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::Plan;
 
 /// A smaller plan that `fails` as well, and how many runs it took to find. At most `limit` runs are tried.
 pub(crate) fn shrink(
-    plan: Plan,
+    mut best: Plan,
     strikes: u32,
     limit: usize,
-    fails: impl FnMut(&Plan) -> bool,
+    mut fails: impl FnMut(&Plan) -> bool,
 ) -> (Plan, usize) {
-    let mut search = Search {
-        best: plan,
-        runs: 0,
-        limit,
-        fails,
+    let mut runs = 0;
+    // Takes a change where the plan still fails with it.
+    let mut accepts = |best: &mut Plan, change: &dyn Fn(&mut Plan)| {
+        let mut smaller = best.clone();
+        change(&mut smaller);
+        let accepted = runs < limit && fails(&smaller);
+        runs = limit.min(runs + 1);
+        if accepted {
+            *best = smaller;
+        }
+        accepted
     };
-    search.strikes(strikes);
-    for clients in 1..search.best.clients {
-        if search.accepts(|plan| plan.clients = clients) {
+    let left = |best: &Plan| Vec::from_iter((1..=strikes).filter(|number| !best.without.contains(number)));
+    let mut size = left(&best).len();
+    while size > 0 {
+        for piece in left(&best).chunks(size) {
+            accepts(&mut best, &|plan| plan.without.extend(piece));
+        }
+        size /= 2;
+    }
+    for clients in 1..best.clients {
+        if accepts(&mut best, &|plan| plan.clients = clients) {
             break;
         }
     }
-    while search.best.trouble > Duration::from_millis(500)
-        && search.accepts(|plan| plan.trouble = plan.trouble * 2 / 3)
-    {}
-    (search.best, search.runs)
-}
-
-struct Search<F> {
-    best: Plan,
-    runs: usize,
-    limit: usize,
-    fails: F,
-}
-
-impl<F: FnMut(&Plan) -> bool> Search<F> {
-    /// Takes the change where the plan still fails with it.
-    fn accepts(&mut self, change: impl FnOnce(&mut Plan)) -> bool {
-        if self.runs == self.limit {
-            return false;
-        }
-        self.runs += 1;
-        let mut smaller = self.best.clone();
-        change(&mut smaller);
-        let fails = (self.fails)(&smaller);
-        if fails {
-            self.best = smaller;
-        }
-        fails
-    }
-
-    fn strikes(&mut self, strikes: u32) {
-        let mut left: Vec<u32> = (1..=strikes)
-            .filter(|number| !self.best.without.contains(number))
-            .collect();
-        let mut piece = left.len();
-        while piece > 0 {
-            let mut at = 0;
-            while at < left.len() {
-                let end = (at + piece).min(left.len());
-                let out: BTreeSet<u32> = left[at..end].iter().copied().collect();
-                if self.accepts(|plan| plan.without.extend(&out)) {
-                    left.drain(at..end);
-                } else {
-                    at = end;
-                }
-            }
-            piece /= 2;
-        }
-    }
+    let shorter = |plan: &mut Plan| plan.trouble = plan.trouble * 2 / 3;
+    while best.trouble > Duration::from_millis(500) && accepts(&mut best, &shorter) {}
+    (best, runs)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use proptest::prelude::*;
 
     use super::*;

@@ -1,136 +1,94 @@
 //! Clients that watch: they follow the changes, at one manager or another, and list only where they are told to.
 
 use std::collections::BTreeMap;
-use std::fmt;
+use std::sync::Arc;
 
-use bulkhead_proto::wire::{Kind, Object, object::Object as Any};
+use bulkhead_proto::wire::{Kind, Secret};
 use bulkhead_raft::Replica;
-use bulkhead_raft::state::{Changed, Event, State};
+use bulkhead_raft::state::{Changed, Event, State, Stored as _};
 use tokio::time::sleep;
 
-use super::cluster::Live;
+use super::cluster::Cluster;
 use super::dice::Dice;
 use super::record::{Id, Record};
 use crate::counts::Tried;
 use crate::rules::Rule;
 
-/// What a change of an object that is gone counts as.
+/// The version that a deleted object counts as having.
 const GONE: u64 = u64::MAX;
 
 /// One client that watches. It goes on until its task is aborted.
-pub(super) struct Watcher {
-    dice: Dice,
-    live: Live,
-    record: Record,
-    /// The member that it watches at.
-    member: Option<u64>,
-    /// Up to which index it was told.
-    index: Option<u64>,
-    /// The versions of the objects that it knows.
-    known: BTreeMap<Id, u64>,
-}
-
-/// Id and version of an object of the kind that clients write.
-fn read(object: &Object) -> Option<(Id, u64)> {
-    match object.object.as_ref()? {
-        Any::Secret(secret) => Some((
-            secret.id.as_slice().try_into().ok()?,
-            secret.meta.as_ref()?.version,
-        )),
-        _ => None,
+pub(super) async fn watch(cluster: Arc<Cluster>, dice: Dice) {
+    // The member that it watches at, and the state up to which it was told.
+    let (mut member, mut known) = (None, None::<State>);
+    loop {
+        // Sometimes it is so slow that what it has not seen is kept no more.
+        sleep(dice.micros(1_000, 300_000)).await;
+        let same = member
+            .and_then(|id| cluster.program(id))
+            .filter(|_| !dice.percent(10));
+        let program = same.or_else(|| dice.pick(&cluster.programs()));
+        member = program.as_ref().map(|it| it.life.member);
+        let Some(program) = program.filter(|it| !it.gate.is_closed()) else {
+            continue;
+        };
+        let state = program.replica.state();
+        if known.as_ref().is_some_and(|known| known.index() >= state.index()) {
+            continue;
+        }
+        if let Some(before) = known.replace(state.clone())
+            && let Err(why) = follow(&program.replica, &before, &state, &cluster.record)
+        {
+            let why = format!("m{}: {why}", program.life.member);
+            cluster.record.violation(Rule::WatchesTellAll, why);
+        }
     }
 }
 
-/// The same of a change.
-fn changed(event: &Event) -> Option<(u64, Id, u64)> {
-    let (id, version) = match &event.change {
-        Changed::Put(_, object) => read(object)?,
-        Changed::Deleted(key) if key.kind() == Kind::Secret => (*key.id(), GONE),
-        Changed::Deleted(_) => return None,
+/// Checks that the events of a replica lead from an earlier state to its present one, unless it says to list again.
+fn follow(replica: &Replica, before: &State, state: &State, record: &Record) -> Result<(), String> {
+    let (from, to) = (before.index(), state.index());
+    let Ok(events) = replica.events_since(from) else {
+        record.count(Tried::Compacted);
+        return Ok(());
     };
-    Some((event.index, id, version))
-}
-
-impl Watcher {
-    pub(super) fn new(dice: Dice, live: &Live, record: &Record) -> Self {
-        Self {
-            dice,
-            live: live.clone(),
-            record: record.clone(),
-            member: None,
-            index: None,
-            known: BTreeMap::new(),
-        }
-    }
-
-    pub(super) async fn run(mut self) {
-        loop {
-            // Sometimes it is so slow that what it has not seen is kept no more.
-            sleep(self.dice.micros(1_000, 300_000)).await;
-            if self.member.is_none() || self.dice.percent(10) {
-                self.member = self.dice.pick(&self.live.members());
-            }
-            match self.member.and_then(|member| self.live.get(member)) {
-                None => self.member = None,
-                Some(replica) if self.live.gate(replica.member()).is_closed() => {}
-                Some(replica) => self.follow(&replica),
-            }
-        }
-    }
-
-    fn wrong(&self, what: impl fmt::Display) {
-        self.record.violation(Rule::WatchesTellAll, what);
-    }
-
-    /// Goes on to the state of a replica, unless that is no newer than what it saw.
-    fn follow(&mut self, replica: &Replica) {
-        let state = replica.state();
-        let Some(from) = self.index else {
-            return self.list(&state);
-        };
-        if state.index() <= from {
-            return;
-        }
-        let Ok(events) = replica.events_since(from) else {
-            self.record.count(Tried::Compacted);
-            return self.list(&state);
-        };
-        let mut last = from + 1;
-        for event in &events {
-            if event.index < last || event.index > state.index() {
-                return self.wrong(format_args!(
-                    "m{}: a change at {} is told after {from}, at {}",
-                    replica.member(),
-                    event.index,
-                    state.index()
-                ));
-            }
-            last = event.index;
-        }
-        let changes: Vec<_> = events.iter().filter_map(|event| changed(event)).collect();
-        self.record.told(from, state.index(), &changes);
-        for (_, id, version) in changes {
-            match version {
-                GONE => self.known.remove(&id),
-                version => self.known.insert(id, version),
-            };
-        }
-        self.index = Some(state.index());
-        let listed: BTreeMap<Id, u64> = state.list(Kind::Secret).filter_map(|it| read(it)).collect();
-        if listed != self.known {
-            let missed = listed
-                .iter()
-                .find(|(id, version)| self.known.get(*id) != Some(*version));
-            self.wrong(format_args!(
-                "m{}: from {from} to {} no change told of {missed:02x?}",
-                replica.member(),
-                state.index()
+    let mut last = from + 1;
+    for event in &events {
+        if !(last..=to).contains(&event.index) {
+            return Err(format!(
+                "a change at {} is told after {from}, at {to}",
+                event.index
             ));
         }
+        last = event.index;
     }
+    let changes: Vec<_> = events.iter().filter_map(|event| changed(event)).collect();
+    record.told(from, to, &changes);
+    let (mut known, listed) = (versions(before), versions(state));
+    known.extend(changes.into_iter().map(|(_, id, version)| (id, version)));
+    known.retain(|_, version| *version != GONE);
+    if listed != known {
+        let missed = listed
+            .iter()
+            .find(|(id, version)| known.get(*id) != Some(*version));
+        return Err(format!("from {from} to {to} no change told of {missed:02x?}"));
+    }
+    Ok(())
+}
 
-    fn list(&mut self, state: &State) {
-        self.index = Some(state.index());
-        self.known = state.list(Kind::Secret).filter_map(|it| read(it)).collect();
-    }
+/// The version of each object of the kind that clients write.
+fn versions(state: &State) -> BTreeMap<Id, u64> {
+    let secrets = state.secrets();
+    secrets
+        .filter_map(|it| Some((*it.key()?.id(), it.version())))
+        .collect()
+}
+
+/// Index, id and version of a change of such an object.
+fn changed(event: &Event) -> Option<(u64, Id, u64)> {
+    let version = match &event.change {
+        Changed::Put(_, object) => Secret::of(object)?.version(),
+        Changed::Deleted(key) => (key.kind() == Kind::Secret).then_some(GONE)?,
+    };
+    Some((event.index, *event.key().id(), version))
 }

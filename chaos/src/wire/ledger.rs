@@ -22,19 +22,15 @@ pub(super) fn check(older: &State, state: &State, record: &Record) {
             if node.version() <= older.index()
                 && let Some(why) = unfit(state, task, node)
             {
-                record.violation(
-                    Rule::PlacedWhereItMay,
-                    format_args!("slot {} is given to {}, which {why}", task.slot, node.name),
-                );
+                let why = format!("slot {} is given to {}, which {why}", task.slot, node.name);
+                record.violation(Rule::PlacedWhereItMay, why);
             }
         }
         if let Some((old, Some(node))) = change.of::<Node>()
             && is_of_a_dropped_root((older, old), (state, node))
         {
-            record.violation(
-                Rule::NothingOfADroppedRoot,
-                format_args!("a certificate of a dropped root was committed for {}", node.name),
-            );
+            let why = format!("a certificate of a dropped root was committed for {}", node.name);
+            record.violation(Rule::NothingOfADroppedRoot, why);
         }
     }
 }
@@ -64,11 +60,12 @@ fn unfit(state: &State, task: &Task, node: &Node) -> Option<String> {
         return Some("is not the one that its service names".into());
     }
     let tasks = state.users::<Task>(node.key()?);
-    let live = tasks.filter(|it| {
-        it.status
+    let has_ended = |task: &Task| {
+        task.status
             .as_ref()
-            .is_none_or(|it| it.state() < TaskState::Complete)
-    });
+            .is_some_and(|it| it.state() >= TaskState::Complete)
+    };
+    let live = tasks.filter(|it| !has_ended(it));
     let reserved = live.filter_map(|it| Some(spec_of(state, it)?.reservation?.memory_bytes));
     let (reserved, has) = (reserved.sum::<u64>(), node.description.as_ref()?.memory_bytes);
     (reserved > has).then(|| format!("has {has} bytes of memory, of which {reserved} are reserved"))

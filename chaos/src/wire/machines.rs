@@ -3,81 +3,79 @@
 use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bulkhead_manager::program::{self as manager, Config as ManagerConfig, Join, Started};
 use bulkhead_manager::refusal::chain;
-use bulkhead_proto::wire::JoinRequest;
-use bulkhead_proto::{Role, limits};
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{JoinRequest, Role};
+use bulkhead_raft::Replica;
 use bulkhead_raft::file_system::{FileSystem as _, SimFileSystem};
-use bulkhead_raft::log_store::{Flushing, Options};
-use bulkhead_raft::runtime::Blocking;
-use bulkhead_raft::{Replica, Timing};
+use bulkhead_raft::runtime::{Blocking, Gate};
 use bulkhead_worker::config::Config as WorkerConfig;
 use bulkhead_worker::program as worker;
 use bulkhead_worker::runtime::Launcher;
-use futures::FutureExt as _;
-use tokio::time::sleep;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::PORT;
 use super::sandbox::Sandbox;
-use super::world::SimClock;
 use crate::sim::Plan;
 use crate::sim::dice::Dice;
-use crate::sim::record::{Record, What};
+use crate::sim::record::{Record, Seen, What};
+use crate::sim::world::SimClock;
 
 /// Where a ticket is, in a machine's folder.
 const TICKET: &str = "ticket";
 
-/// The replica of a machine's program that runs now. Dropped with the program: it holds the store.
-type Slot = Arc<Mutex<Option<Replica>>>;
+/// Whether a machine's program runs.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Running {
+    #[default]
+    Yes,
+    /// A fault ended it, and another one has to start it.
+    Killed,
+    /// It ended by itself, and is started again at this time.
+    AgainAt(Duration),
+}
 
 /// One machine, with the program of a manager or of a worker.
+#[derive(Default)]
 pub(super) struct Machine {
     pub(super) role: Role,
     /// Among those of its role, from 1.
     pub(super) id: u64,
     pub(super) name: String,
-    plan: Plan,
     folder: PathBuf,
     /// Of a manager: where its replicated store is. Everything else is on real files.
     pub(super) disk: SimFileSystem,
     /// Of a worker.
     pub(super) sandbox: Sandbox,
     lives: Cell<u64>,
-    slot: Slot,
-    /// Why the program of now ended by itself.
-    ended: RefCell<Option<String>>,
-    record: Record,
+    pub(super) running: Cell<Running>,
+    /// Whether its disk failed since the program started.
+    pub(super) failing: Cell<bool>,
+    /// The replica of the program that runs now. It holds the store, so it is taken away when the program ends.
+    pub(super) replica: watch::Sender<Option<Replica>>,
+    pub(super) seen: RefCell<Seen>,
+    /// Why the program ended by itself, until the run has taken note.
+    pub(super) ended: Cell<Option<String>>,
 }
 
 impl Machine {
-    pub(super) fn new(
-        role: Role,
-        id: u64,
-        plan: &Plan,
-        below: &Path,
-        record: &Record,
-    ) -> std::io::Result<Self> {
+    pub(super) fn new(role: Role, id: u64, below: &Path) -> std::io::Result<Self> {
         let name = format!("{}{id}", if role == Role::Manager { 'm' } else { 'w' });
-        let folder = below.join(&name);
-        std::fs::create_dir_all(&folder)?;
-        let disk = SimFileSystem::new();
-        disk.create_directory(&folder)?;
-        Ok(Self {
+        let machine = Self {
             role,
             id,
+            folder: below.join(&name),
             name,
-            plan: plan.clone(),
-            folder,
-            disk,
-            sandbox: Sandbox::default(),
-            lives: Cell::new(0),
-            slot: Slot::default(),
-            ended: RefCell::default(),
-            record: record.clone(),
-        })
+            ..Self::default()
+        };
+        std::fs::create_dir_all(&machine.folder)?;
+        machine.disk.create_directory(&machine.folder)?;
+        Ok(machine)
     }
 
     pub(super) fn manages(&self) -> bool {
@@ -89,17 +87,7 @@ impl Machine {
     }
 
     pub(super) fn replica(&self) -> Option<Replica> {
-        self.slot.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Lets the store go, as the end of a process does.
-    pub(super) fn let_go(&self) {
-        self.slot.lock().unwrap_or_else(PoisonError::into_inner).take();
-    }
-
-    /// Why the program ended by itself, once.
-    pub(super) fn why_ended(&self) -> Option<String> {
-        self.ended.borrow_mut().take()
+        self.replica.borrow().clone()
     }
 
     pub(super) fn give_ticket(&self, ticket: &str) -> std::io::Result<()> {
@@ -107,25 +95,23 @@ impl Machine {
     }
 
     /// Runs the program until it ends or is killed. Managers are at these addresses.
-    pub(super) async fn run(self: Rc<Self>, managers: Rc<[String]>) {
+    pub(super) async fn run(self: Rc<Self>, record: Record, managers: Rc<[String]>) -> turmoil::Result {
         self.lives.set(self.lives.get() + 1);
-        // Each life has dice of its own.
-        let seed = self.plan.seed ^ (self.id << 32) ^ (self.lives.get() << 48);
-        self.record.note(format_args!("{} runs", self.name));
+        let seed = record.plan.seed_of(self.id, self.lives.get());
+        record.note(format_args!("{} runs", self.name));
         let ended = match self.role {
             Role::Manager => {
-                self.record.event(What::Runs { member: self.id });
-                Box::pin(self.manage(seed, &managers)).await
+                record.event(What::Runs { member: self.id });
+                Box::pin(self.manage(&record.plan, seed, &managers)).await
             }
             _ => Box::pin(self.work(seed, &managers)).await,
         };
-        self.ended.replace(Some(match ended {
-            Ok(()) => "it was asked to".to_owned(),
-            Err(why) => why,
-        }));
+        self.ended
+            .set(Some(ended.err().unwrap_or("it was asked to".to_owned())));
+        Ok(())
     }
 
-    async fn manage(&self, seed: u64, managers: &[String]) -> Result<(), String> {
+    async fn manage(&self, plan: &Plan, seed: u64, managers: &[String]) -> Result<(), String> {
         let own = usize::try_from(self.id - 1).map_or("", |at| &managers[at]);
         let config = ManagerConfig {
             data: self.folder.clone(),
@@ -141,31 +127,18 @@ impl Machine {
                 },
             }),
             unlock_key_file: None,
-            role: Role::Manager,
+            role: bulkhead_proto::Role::Manager,
         };
-        let (flushes, slowest) = (Dice::new(seed, 4), self.plan.flush_micros);
-        let slot = self.slot.clone();
+        let slot = self.replica.clone();
         let machine = manager::Machine {
             data: self.folder.clone(),
-            clock: Arc::new(SimClock),
+            clock: Arc::new(SimClock::Turmoil),
             entropy: Arc::new(Dice::new(seed, 3)),
             fs: Arc::new(self.disk.mounted()),
             blocking: Blocking::Inline,
-            log: Options {
-                segment_bytes: self.plan.segment_bytes,
-                flushing: Flushing::Delayed(Arc::new(move || sleep(flushes.micros(50, slowest)).boxed())),
-                ..Options::default()
-            },
-            timing: Timing {
-                snapshot_every: self.plan.snapshot_every,
-                keep: self.plan.keep,
-                ..Timing::default()
-            },
-            started: Some(Started(Arc::new(move |replica| {
-                slot.lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .replace(replica);
-            }))),
+            log: plan.log(seed, Gate::default()),
+            timing: plan.timing(),
+            started: Some(Started(Arc::new(move |it| drop(slot.send_replace(Some(it)))))),
         };
         let ran = manager::run_on(machine, config, CancellationToken::new()).await;
         ran.map_err(|error| chain(&error))
@@ -174,7 +147,7 @@ impl Machine {
     async fn work(&self, seed: u64, managers: &[String]) -> Result<(), String> {
         let sandbox = self.sandbox.clone();
         let machine = worker::Machine {
-            clock: Arc::new(SimClock),
+            clock: Arc::new(SimClock::Turmoil),
             entropy: Arc::new(Dice::new(seed, 7)),
             launcher: Launcher::within(move |calls, events| sandbox.serve(calls, events)),
         };

@@ -1,107 +1,115 @@
-//! What goes wrong with whole programs.
+//! Injects faults into a cluster of whole programs.
+
+use std::time::Duration;
 
 use bulkhead_launcher::message::ExitCause;
-use bulkhead_proto::Role;
 use bulkhead_raft::file_system::Fault as DiskFault;
 
-use super::{Ending, Run};
+use super::machines::{Machine, Running};
+use super::{CALM, Run};
 use crate::counts::Tried;
-use crate::sim::Plan;
-use crate::sim::dice::Dice;
-use crate::sim::fault::{Fault, Strike, Strikes};
-use crate::sim::record::Record;
+use crate::sim::fault::{Ending, Fault, Strike, Whom};
+use crate::sim::shape::split;
 
 /// The slowest message of a storm.
-const STORM: std::time::Duration = std::time::Duration::from_millis(80);
+const STORM: Duration = Duration::from_millis(80);
 
-/// Strikes at a cluster.
-pub(super) struct Nemesis(Strikes);
-
-impl Nemesis {
-    pub(super) fn new(plan: &Plan, record: &Record) -> Self {
-        Self(Strikes::new(plan, record))
-    }
-
-    pub(super) fn strike(&mut self, run: &mut Run) {
-        let managers = Vec::from_iter(1..=run.course.plan.members);
-        let Some(Strike { fault, whom, dice }) = self.0.next(run.leader(), &managers) else {
+impl Run<'_> {
+    pub(super) fn strike(&mut self) {
+        let (record, machines) = (&self.course.record, &self.course.machines);
+        let leading = |it: &Machine| Some((it.replica()?.leadership().borrow().leading?, it.id));
+        let leader = machines
+            .iter()
+            .filter_map(|it| leading(it))
+            .max()
+            .map(|(_, id)| id);
+        let managers = Vec::from_iter(1..=record.plan.members);
+        let Some(Strike { fault, whom, dice }) = Strike::draw(record, leader, &managers) else {
             return;
         };
-        let of_workers = [Fault::KillWorker, Fault::PowerLossOfWorker, Fault::TaskEnds];
-        let role = match of_workers.contains(&fault) {
-            true => Role::Worker,
-            false => Role::Manager,
-        };
-        let whom = whom.map(|id| run.place(role, id));
-        match (fault, whom) {
-            (Fault::Split, _) => sides(run, |_| dice.percent(50), Cut::Drop),
-            (Fault::Hold, _) => sides(run, |_| dice.percent(50), Cut::Hold),
-            (Fault::IsolateLeader, Some(leader)) => sides(run, |at| at == leader, Cut::Drop),
-            (Fault::OneWay | Fault::LeaderDeaf, Some(deaf)) => one_way(run, deaf, false),
-            (Fault::LeaderMute, Some(mute)) => one_way(run, mute, true),
-            (Fault::Heal, _) => run.heal(),
-            (Fault::Kill | Fault::KillLeader | Fault::KillWorker, Some(at)) => run.stop(at, Ending::Killed),
-            (Fault::PowerLoss | Fault::PowerLossOfWorker, Some(at)) => run.stop(at, Ending::PowerLost),
-            (Fault::PowerLossOfAll, _) => {
-                for id in managers {
-                    run.stop(run.place(Role::Manager, id), Ending::PowerLost);
-                }
-                run.restart_all(); // together, as a site does
+        let of_manager = fault.kind().whom != Whom::Worker;
+        let hit = machines
+            .iter()
+            .find(|it| it.manages() == of_manager && Some(it.id) == whom);
+        let mut all = Vec::from_iter(machines.iter().map(|it| it.name.as_str()));
+        if let (Some(shape), Some(first)) = (fault.shape(), hit) {
+            all.sort_by_key(|name| *name != first.name);
+            return self.cut(fault, shape.cuts(&all));
+        }
+        match (fault, hit) {
+            (Fault::Split | Fault::Hold, _) => self.cut(fault, split(&all, &dice)),
+            (Fault::Heal, _) => self.heal(),
+            (Fault::Kill | Fault::KillLeader | Fault::KillWorker, Some(hit)) => {
+                self.stop(hit, Ending::Killed)
             }
-            (Fault::Restart, _) => run.restart_all(),
-            (Fault::Storm, _) => run.sim.set_max_message_latency(STORM),
-            (Fault::DiskError, Some(at)) => disk(run, at, DiskFault::WriteError),
-            (Fault::DiskFull, Some(at)) => disk(run, at, DiskFault::Full),
-            (Fault::TaskEnds, Some(at)) => task_ends(run, at, &dice),
+            (Fault::PowerLoss | Fault::PowerLossOfWorker, Some(hit)) => self.stop(hit, Ending::PowerLost),
+            (Fault::PowerLossOfAll, _) => {
+                for manager in machines.iter().filter(|it| it.manages()) {
+                    self.stop(manager, Ending::PowerLost);
+                }
+                self.restart(|_| true); // together, as a site does
+            }
+            (Fault::Restart, _) => self.restart(|_| true),
+            (Fault::Storm, _) => self.sim.set_max_message_latency(STORM),
+            (Fault::DiskError, Some(hit)) => break_disk(hit, DiskFault::WriteError),
+            (Fault::DiskFull, Some(hit)) => break_disk(hit, DiskFault::Full),
+            (Fault::TaskEnds, Some(hit)) => {
+                if let Some(task) = dice.pick(&hit.sandbox.running()) {
+                    record.count(Tried::WorkerFaults);
+                    hit.sandbox.end(&task, ExitCause::Code(1));
+                }
+            }
             // Nobody is there to be hit; or it is a fault of replicas alone.
             _ => {}
         }
     }
-}
 
-/// What becomes of what is sent between two sides.
-#[derive(Clone, Copy)]
-enum Cut {
-    Drop,
-    Hold,
-}
-
-/// Two sides that do not hear each other. Machines are numbers.
-fn sides(run: &Run, side: impl Fn(usize) -> bool, cut: Cut) {
-    run.record.count(Tried::Partitions);
-    let machines = run.course.machines.iter().enumerate();
-    let sides: Vec<(&str, bool)> = machines.map(|(at, it)| (it.name.as_str(), side(at))).collect();
-    for (at, (one, here)) in sides.iter().enumerate() {
-        for (other, _) in sides[at + 1..].iter().filter(|(_, there)| there != here) {
-            match cut {
-                Cut::Drop => run.sim.partition(*one, *other),
-                Cut::Hold => run.sim.hold(*one, *other),
+    /// Drops what is sent over these links, or holds it back until all is healed.
+    fn cut(&self, fault: Fault, links: Vec<(&str, &str)>) {
+        self.course.record.count(Tried::Partitions);
+        for (from, to) in links {
+            match fault {
+                Fault::Hold => self.sim.hold(from, to),
+                _ => self.sim.partition_oneway(from, to),
             }
         }
     }
-}
 
-/// One that hears nobody, and is heard; or the other way round.
-fn one_way(run: &Run, one: usize, is_mute: bool) {
-    run.record.count(Tried::Partitions);
-    let name = |at: usize| run.course.machines[at].name.as_str();
-    for other in (0..run.course.machines.len()).filter(|at| *at != one) {
-        let (from, to) = if is_mute { (one, other) } else { (other, one) };
-        run.sim.partition_oneway(name(from), name(to));
+    /// Ends a program, if it runs.
+    fn stop(&mut self, machine: &Machine, how: Ending) {
+        if machine.running.get() != Running::Yes {
+            return;
+        }
+        self.course.record.ends(&machine.name, how);
+        if !machine.manages() {
+            self.course.record.count(Tried::WorkerFaults);
+        }
+        self.sim.crash(machine.name.as_str());
+        self.take_down(machine, Running::Killed);
+        let _unheard = machine.ended.take(); // it ended in the same moment
+        match how {
+            Ending::Killed => machine.disk.crash(&mut |_| 1), // everything written stays
+            Ending::PowerLost => {
+                machine.disk.crash(&mut |count| self.crashes.below(count));
+                machine.sandbox.lose_power();
+            }
+        }
+    }
+
+    /// Network and disks work again.
+    pub(super) fn heal(&mut self) {
+        let machines = &self.course.machines;
+        for (at, one) in machines.iter().enumerate() {
+            one.disk.set_fault(DiskFault::None);
+            for other in &machines[at + 1..] {
+                self.sim.release(one.name.as_str(), other.name.as_str());
+            }
+        }
+        self.sim.set_max_message_latency(CALM);
     }
 }
 
-fn disk(run: &mut Run, at: usize, fault: DiskFault) {
-    run.failing.insert(at);
-    run.course.machines[at].disk.set_fault(fault);
-}
-
-/// A task fails by itself.
-fn task_ends(run: &Run, worker: usize, dice: &Dice) {
-    let sandbox = &run.course.machines[worker].sandbox;
-    let running = sandbox.running();
-    if !running.is_empty() {
-        run.record.count(Tried::WorkerFaults);
-        sandbox.end(&running[dice.below(running.len())], ExitCause::Code(1));
-    }
+fn break_disk(machine: &Machine, fault: DiskFault) {
+    machine.failing.set(true);
+    machine.disk.set_fault(fault);
 }

@@ -2,7 +2,7 @@
 //!
 //! Everything goes over the real API, as an operator with a certificate; only `init` goes over a local socket.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use bulkhead_identity::{Bundle, Certificate, Credentials, Identity, Key, local};
 use bulkhead_lab::client::{Control, Managers, Operator, new_id};
 use bulkhead_lab::{nodes, status};
 use bulkhead_proto::wire::local_client::LocalClient;
+use bulkhead_proto::wire::push_blob_request::Message as Part;
 use bulkhead_proto::wire::{
     Availability, BlobHeader, Constraint, CreateImageRequest, CreateSecretRequest, CreateServiceRequest,
     CreateTicketRequest, EnrolResponse, GetClusterStatusRequest, InitRequest, IssueOperatorRequest, Kind,
-    ListRequest, Listed, PushBlobRequest, RemoveRequest, Resources, Role, SecretReference, ServiceSpec, Task,
-    push_blob_request,
+    ListRequest, Listed, PushBlobRequest, RemoveRequest, Resources, SecretReference, ServiceSpec, Task,
 };
-use bulkhead_proto::{NodeId, TaskId, limits};
+use bulkhead_proto::{Digest, NodeId, TaskId, limits};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -27,7 +27,6 @@ use crate::client::{CALL, Client, IMAGE, Outcome, make_registers};
 use crate::counts::Tried;
 use crate::rules::Rule;
 use crate::settled::{self, SERVES, SETTLES, runs, tasks_of};
-use crate::sim::Plan;
 use crate::sim::record::Record;
 
 /// The services that run in the cluster: as many tasks as an operator asks for, each with a secret, and one that the first worker
@@ -62,7 +61,6 @@ pub(super) enum Phase {
 
 /// What the operator shares with whoever drives the run.
 pub(super) struct Course {
-    pub(super) plan: Plan,
     pub(super) record: Record,
     /// Where managers are reached.
     pub(super) addresses: Rc<[String]>,
@@ -70,14 +68,22 @@ pub(super) struct Course {
     pub(super) machines: Vec<Rc<Machine>>,
     pub(super) phase: Cell<Phase>,
     /// The root that signed when the cluster was up.
-    pub(super) first_root: OnceCell<Vec<u8>>,
+    pub(super) first_root: RefCell<Vec<u8>>,
+    /// When the guest's revocation was acknowledged.
+    pub(super) revoked: Cell<Option<Instant>>,
 }
 
 impl Course {
     fn client(&self, number: u64, operator: &Operator) -> Client {
         let managers = Managers::new(operator.clone(), self.addresses.to_vec());
         let managers = managers.expect("they have addresses");
-        Client::new(number, self.plan.seed, managers, &self.record.history)
+        Client::new(number, self.record.plan.seed, managers, &self.record.history)
+    }
+
+    /// Waits for some time within the first half of the trouble.
+    async fn some_time(&self, client: &Client) {
+        let trouble = u64::try_from(self.record.plan.trouble.as_micros()).unwrap_or(u64::MAX);
+        sleep(client.dice.micros(0, trouble / 2)).await;
     }
 
     fn workers(&self) -> impl Iterator<Item = &Rc<Machine>> + Clone {
@@ -86,45 +92,41 @@ impl Course {
 }
 
 /// The operator's whole part.
-pub(super) async fn run(course: Rc<Course>) {
-    let risen = Box::pin(timeout(UP, rise(&course))).await;
-    let (operator, guest) = match risen.unwrap_or_else(|_| Err(anyhow::anyhow!("not in time"))) {
-        Ok(operators) => operators,
+pub(super) async fn run(course: Rc<Course>) -> turmoil::Result {
+    match timeout(UP, rise(&course)).await.context("not in time").flatten() {
+        Ok((operator, guest)) => operate(&course, &operator, &guest).await,
         Err(why) => {
-            course.record.violation(
-                Rule::ServesAgain,
-                format_args!("the cluster did not come up: {why:#}"),
-            );
-            return course.phase.set(Phase::Over);
+            let why = format!("the cluster did not come up: {why:#}");
+            course.record.violation(Rule::ServesAgain, why);
         }
-    };
+    }
+    course.phase.set(Phase::Over);
+    Ok(())
+}
+
+/// Uses the cluster while things go wrong, and then holds it to what it must give.
+async fn operate(course: &Rc<Course>, operator: &Operator, guest: &Operator) {
     course.record.note("the cluster is up");
     course.phase.set(Phase::Trouble);
-    let revoked = Rc::new(Cell::new(None));
-    let clients = (1..=course.plan.clients)
-        .map(|number| spawn_local(use_it(course.clone(), course.client(number, &operator))));
-    let mut clients: Vec<_> = clients.collect();
-    let client = |number| (course.clone(), course.client(number, &operator));
-    let (here, revoker) = client(2_000);
-    clients.push(spawn_local(revoke(here, revoker, revoked.clone())));
-    let (here, rotator) = client(2_002);
-    clients.push(spawn_local(rotate(here, rotator)));
-    let knocks = knock(course.clone(), course.client(2_001, &guest), revoked);
-    clients.push(spawn_local(knocks));
-    let following = spawn_local(follow(client(2_003).1));
+    let client = |number| course.client(number, operator);
+    let users = (1..=course.record.plan.clients).map(|number| use_it(course.clone(), client(number)));
+    let mut clients: Vec<_> = users.map(spawn_local).collect();
+    clients.push(spawn_local(revoke(course.clone(), client(2_000))));
+    clients.push(spawn_local(rotate(course.clone(), client(2_002))));
+    clients.push(spawn_local(knock(course.clone(), course.client(2_001, guest))));
+    let following = spawn_local(follow(client(2_003)));
     while course.phase.get() == Phase::Trouble {
         sleep(Duration::from_millis(20)).await;
     }
-    let (_, mut client) = client(1_000);
-    serves(&course, &mut client).await;
+    let mut client = client(1_000);
+    serves(course, &mut client).await;
     for client in clients {
         client.abort();
         let _cancelled = client.await;
     }
-    settles(&course, &mut client).await;
+    settles(course, &mut client).await;
     following.abort();
     let _cancelled = following.await;
-    course.phase.set(Phase::Over);
 }
 
 /// Makes the cluster: the first manager by `init`, everybody else with tickets; then an image, a secret and services, and
@@ -156,15 +158,10 @@ async fn rise(course: &Course) -> anyhow::Result<(Operator, Operator)> {
     let admin = operator(key, answer)?;
     let mut control = admin.control(&course.addresses[0])?;
     for machine in others {
-        let role = if machine.manages() {
-            Role::Manager
-        } else {
-            Role::Worker
-        };
         let request = CreateTicketRequest {
             request_id: new_id()?,
             ticket_id: new_id()?,
-            role: role.into(),
+            role: machine.role.into(),
             ..Default::default()
         };
         machine.give_ticket(&control.create_ticket(request).await?.into_inner().ticket)?;
@@ -178,7 +175,7 @@ async fn rise(course: &Course) -> anyhow::Result<(Operator, Operator)> {
     })
     .await;
     course.record.note("all managers vote");
-    let _set_once = course.first_root.set(status(&mut control).await?.issuer);
+    course.first_root.replace(status(&mut control).await?.issuer);
     furnish(&mut control, course).await?;
     let (services, replicas) = ([SERVICE, PINNED].map(str::to_owned), course.workers().count());
     until(async || {
@@ -216,16 +213,11 @@ async fn furnish(control: &mut Control, course: &Course) -> anyhow::Result<()> {
     let blobs = image::blobs();
     for blob in &blobs {
         let header = BlobHeader {
-            digest: blob.digest.as_bytes().to_vec(),
-            size: blob.content.len() as u64,
+            digest: Digest::of(blob).as_bytes().to_vec(),
+            size: blob.len() as u64,
         };
-        let parts = [
-            push_blob_request::Message::Header(header),
-            push_blob_request::Message::Data(blob.content.clone()),
-        ]
-        .map(|message| PushBlobRequest {
-            message: Some(message),
-        });
+        let parts = [Part::Header(header), Part::Data(blob.clone())]
+            .map(|part| PushBlobRequest { message: Some(part) });
         control.push_blob(tokio_stream::iter(parts)).await?;
     }
     let manifest = &blobs[2];
@@ -233,8 +225,8 @@ async fn furnish(control: &mut Control, course: &Course) -> anyhow::Result<()> {
         request_id: new_id()?,
         image_id: new_id()?,
         name: IMAGE.into(),
-        manifest_digest: manifest.digest.as_bytes().to_vec(),
-        manifest_size: manifest.content.len() as u64,
+        manifest_digest: Digest::of(manifest).as_bytes().to_vec(),
+        manifest_size: manifest.len() as u64,
     };
     // A manager that has just become one may not take copies yet.
     until(async || control.create_image(request.clone()).await.is_ok()).await;
@@ -320,9 +312,7 @@ async fn scale(course: &Course, client: &mut Client) {
     spec.replicas = u32::try_from(client.dice.below(4)).unwrap_or(1);
     let replicas = spec.replicas;
     if client.update(spec, version).await.is_done() {
-        course
-            .record
-            .note(format_args!("{replicas} replicas are asked for"));
+        course.record.note(format!("{replicas} replicas are asked for"));
     }
 }
 
@@ -339,9 +329,8 @@ async fn drain(course: &Course, client: &mut Client) {
 
 /// Has the root rotated at some time, or not.
 async fn rotate(course: Rc<Course>, mut client: Client) {
-    let trouble = u64::try_from(course.plan.trouble.as_micros()).unwrap_or(u64::MAX);
     for _ in 0..client.dice.below(3) {
-        sleep(client.dice.micros(0, trouble / 2)).await;
+        course.some_time(&client).await;
         if client.rotate().await {
             course.record.note("the root is rotated");
             course.record.count(Tried::Rotations);
@@ -355,23 +344,20 @@ async fn follow(mut client: Client) {
     loop {
         sleep(client.dice.micros(100_000, 300_000)).await;
         let at = client.any();
-        let (operator, endpoint) = (
-            client.managers.operator().clone(),
-            client.managers.endpoint(at).to_owned(),
-        );
         let Ok(mut control) = client.managers.control(at) else {
             return;
         };
+        let (operator, endpoint) = (client.managers.operator(), client.managers.endpoint(at));
         // What fails now is tried again.
         let _followed = match timeout(CALL, status(&mut control)).await {
             Ok(Ok(status)) => {
                 vain = 0;
-                operator.follow(&endpoint, &status).await
+                operator.follow(endpoint, &status).await
             }
             Ok(Err(_)) | Err(_) => {
                 vain += 1;
                 match vain % VAIN {
-                    0 => operator.come_back(&endpoint).await,
+                    0 => operator.come_back(endpoint).await,
                     _ => Ok(()),
                 }
             }
@@ -380,9 +366,8 @@ async fn follow(mut client: Client) {
 }
 
 /// Revokes the guest at some time.
-async fn revoke(course: Rc<Course>, mut client: Client, revoked: Rc<Cell<Option<Instant>>>) {
-    let trouble = u64::try_from(course.plan.trouble.as_micros()).unwrap_or(u64::MAX);
-    sleep(client.dice.micros(0, trouble / 2)).await;
+async fn revoke(course: Rc<Course>, mut client: Client) {
+    course.some_time(&client).await;
     let Ok(request_id) = new_id() else { return };
     let request = RemoveRequest {
         request_id,
@@ -397,11 +382,11 @@ async fn revoke(course: Rc<Course>, mut client: Client, revoked: Rc<Cell<Option<
         Outcome::Done(..)
     ) {}
     course.record.note("the guest is revoked");
-    revoked.set(Some(Instant::now()));
+    course.revoked.set(Some(Instant::now()));
 }
 
 /// Asks some manager again and again, as the guest.
-async fn knock(course: Rc<Course>, mut client: Client, revoked: Rc<Cell<Option<Instant>>>) {
+async fn knock(course: Rc<Course>, mut client: Client) {
     let mut refused = false;
     loop {
         sleep(client.dice.micros(20_000, 200_000)).await;
@@ -409,7 +394,10 @@ async fn knock(course: Rc<Course>, mut client: Client, revoked: Rc<Cell<Option<I
         let Ok(mut control) = client.managers.control(at) else {
             return;
         };
-        let out = revoked.get().is_some_and(|since| since.elapsed() > SHUT_OUT);
+        let out = course
+            .revoked
+            .get()
+            .is_some_and(|since| since.elapsed() > SHUT_OUT);
         let served = timeout(CALL, control.list_objects(ListRequest::of(Kind::Secret))).await;
         match (out, served) {
             (true, Ok(Ok(_))) => course.record.violation(
@@ -442,29 +430,27 @@ async fn serves(course: &Course, client: &mut Client) {
 
 /// What runs on the machines becomes what was asked for, every task has its secret, everybody is back, and one root is left.
 async fn settles(course: &Course, client: &mut Client) {
-    let mut last = None;
+    let mut last = Err((Rule::ServesAgain, "nobody answers".to_owned()));
     let settled = timeout(SETTLES, async {
         sleep(Duration::from_secs(1)).await; // what was on its way comes first
         for worker in course.workers() {
             while !client.set(&worker.name, Availability::Active).await {}
         }
         until(async || {
-            last = gap(course, client).await.err();
-            last.is_none()
+            last = gap(course, client).await;
+            last.is_ok()
         })
         .await;
     });
-    let settled = settled.await.is_ok();
-    match last.filter(|_| !settled) {
-        None if settled => {
+    let _late = settled.await; // the last look says what is missing then
+    match last {
+        Ok(()) => {
             course.record.note("what was asked for runs");
             course.record.count(Tried::Settled);
         }
-        why => {
-            let (rule, why) = why.unwrap_or((Rule::ServesAgain, "nobody answers".into()));
-            let evidence = format!("{why}, long after everything healed");
-            course.record.violation(rule, evidence);
-        }
+        Err((rule, why)) => course
+            .record
+            .violation(rule, why + ", long after everything healed"),
     }
 }
 
@@ -481,32 +467,25 @@ async fn gap(course: &Course, client: &mut Client) -> Result<(), (Rule, String)>
     if let Ok(mut control) = client.managers.control(0)
         && let Ok(status) = status(&mut control).await
         && rotated
-        && course.first_root.get() == Some(&status.issuer)
+        && *course.first_root.borrow() == status.issuer
     {
         return Err((Rule::RotationEnds, "the root of before the rotation signs".into()));
     }
     let tasks = tasks.iter().filter_map(Listed::of::<Task>);
     let ids = tasks.filter_map(|task| Some(TaskId::try_from(task.id.as_slice()).ok()?.to_string()));
-    let mut wanted: Vec<String> = ids.collect();
-    let sandboxes = course.workers().map(|worker| &worker.sandbox);
-    let running = sandboxes.clone().flat_map(|it| it.running());
-    let mut running: Vec<String> = running.map(|task| task.as_str().to_owned()).collect();
+    let (mut wanted, mut running) = (Vec::from_iter(ids), Vec::new());
+    for worker in course.workers() {
+        for task in worker.sandbox.running() {
+            if !worker.sandbox.has_secret(&task, SECRET, VALUE) {
+                return differs(format!("task {} does not have its secret", task.as_str()));
+            }
+            running.push(task.as_str().to_owned());
+        }
+    }
     running.sort_unstable();
     wanted.sort_unstable();
     if running != wanted {
         return differs(format!("{running:?} run and {wanted:?} should"));
-    }
-    let secrets = sandboxes
-        .flat_map(|it| it.secrets())
-        .filter(|(task, name, held)| {
-            running.iter().any(|it| it == task.as_str()) && name == SECRET && held == VALUE
-        });
-    let with_secret = secrets.count();
-    if with_secret != running.len() {
-        return differs(format!(
-            "{with_secret} of {} tasks have their secret",
-            running.len()
-        ));
     }
     for at in 0..client.managers.count() {
         signs(client, at).await.map_err(|error| {

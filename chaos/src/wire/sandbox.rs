@@ -16,9 +16,9 @@ use bulkhead_launcher::message::{
 use bulkhead_worker::runtime::{Answer, Call};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
-use tokio::sync::mpsc;
+use tokio::sync::mpsc::{Receiver, Sender};
 
-use super::world::SimClock;
+use crate::sim::world::SimClock;
 
 /// The launcher of one machine. Clones share it.
 #[derive(Clone, Default)]
@@ -29,7 +29,7 @@ struct Inner {
     tasks: BTreeMap<TaskId, Held>,
     layers: BTreeMap<DiffId, LayerRecord>,
     /// To the worker's program that runs now.
-    events: Option<mpsc::Sender<Event>>,
+    events: Option<Sender<Event>>,
     pids: u32,
 }
 
@@ -45,11 +45,7 @@ impl Sandbox {
     }
 
     /// Answers a worker's program until that ends.
-    pub(super) async fn serve(
-        self,
-        mut calls: mpsc::Receiver<Call>,
-        events: mpsc::Sender<Event>,
-    ) -> io::Result<()> {
+    pub(super) async fn serve(self, mut calls: Receiver<Call>, events: Sender<Event>) -> io::Result<()> {
         self.inner().events = Some(events);
         while let Some(call) = calls.recv().await {
             let answer = self.answer(call.request, call.descriptors).await;
@@ -66,7 +62,6 @@ impl Sandbox {
                 self.inner().layers.remove(&diff_id);
                 Reply::Done
             }
-            Request::RemoveVolume { volume: _ } => Reply::Done,
             Request::Layers { after: _ } => Reply::Layers {
                 layers: self.inner().layers.values().cloned().collect(),
                 more: false,
@@ -94,7 +89,7 @@ impl Sandbox {
                 self.inner().tasks.remove(&task);
                 Reply::Done
             }
-            Request::EndProxy => Reply::Done,
+            Request::RemoveVolume { .. } | Request::EndProxy => Reply::Done,
             Request::CopyVolume { .. }
             | Request::Exec(_)
             | Request::Meet
@@ -103,12 +98,7 @@ impl Sandbox {
             | Request::Reach { .. }
             | Request::RefusedCalls { .. }
             | Request::Logs { .. }
-            | Request::Inspect { .. } => {
-                return Err(Refusal::new(
-                    RefusalCode::Unsupported,
-                    "a simulated sandbox has none",
-                ));
-            }
+            | Request::Inspect { .. } => return Err(Refusal::new(RefusalCode::Unsupported, "not simulated")),
         };
         Ok((reply, Vec::new()))
     }
@@ -116,17 +106,14 @@ impl Sandbox {
     /// A task ends. Of one that has ended already nothing changes.
     pub(super) fn end(&self, task: &TaskId, cause: ExitCause) {
         let mut inner = self.inner();
-        let ended_at_ms = SimClock.wall_millis();
-        let Some(held) = inner.tasks.get_mut(task) else {
+        let held = inner.tasks.get_mut(task);
+        let Some(held) = held.filter(|it| it.status.state == TaskState::Running) else {
             return;
         };
-        if matches!(held.status.state, TaskState::Exited(_)) {
-            return;
-        }
         let exit = ExitRecord {
             cause,
             out_of_memory: false,
-            ended_at_ms,
+            ended_at_ms: SimClock::Turmoil.wall_millis(),
             message: String::new(),
         };
         held.status.state = TaskState::Exited(exit.clone());
@@ -140,9 +127,8 @@ impl Sandbox {
 
     /// The machine loses power: every task is gone with it.
     pub(super) fn lose_power(&self) {
-        let tasks: Vec<TaskId> = self.inner().tasks.keys().cloned().collect();
         self.inner().events = None;
-        for task in tasks {
+        for task in self.running() {
             self.end(&task, ExitCause::Lost);
         }
     }
@@ -150,24 +136,15 @@ impl Sandbox {
     /// The tasks that run.
     pub(super) fn running(&self) -> Vec<TaskId> {
         let inner = self.inner();
-        let running = inner
-            .tasks
-            .values()
-            .filter(|it| it.status.state == TaskState::Running);
-        running.map(|it| it.status.task.clone()).collect()
+        let tasks = inner.tasks.values().map(|it| &it.status);
+        let running = tasks.filter(|it| it.state == TaskState::Running);
+        running.map(|it| it.task.clone()).collect()
     }
 
-    /// The secrets of the tasks that run: task, name, value.
-    pub(super) fn secrets(&self) -> Vec<(TaskId, String, Vec<u8>)> {
-        let inner = self.inner();
-        let of = |held: &Held| {
-            let task = held.status.task.clone();
-            let secrets = held.secrets.iter();
-            secrets
-                .map(|(name, value)| (task.clone(), name.clone(), value.clone()))
-                .collect::<Vec<_>>()
-        };
-        inner.tasks.values().flat_map(of).collect()
+    /// Whether a task was handed this secret.
+    pub(super) fn has_secret(&self, task: &TaskId, name: &str, value: &[u8]) -> bool {
+        let secret = (name.to_owned(), value.to_vec());
+        self.inner().tasks[task].secrets.contains(&secret)
     }
 }
 
@@ -183,17 +160,12 @@ impl Inner {
         self.layers.entry(diff_id).or_insert(record).clone()
     }
 
-    fn layer(&self, diff_id: &DiffId) -> Result<LayerRecord, Refusal> {
-        let layer = self.layers.get(diff_id).cloned();
-        layer.ok_or_else(|| Refusal::new(RefusalCode::UnknownLayer, "unpack it first"))
-    }
-
     fn start(&mut self, spec: &TaskSpec, values: &[u8]) -> Result<TaskStatus, Refusal> {
         if self.tasks.contains_key(&spec.task) {
             return Err(Refusal::new(RefusalCode::TaskExists, "it exists"));
         }
-        for layer in &spec.layers {
-            self.layer(layer)?;
+        if !spec.layers.iter().all(|layer| self.layers.contains_key(layer)) {
+            return Err(Refusal::new(RefusalCode::UnknownLayer, "unpack it first"));
         }
         let mut rest = values;
         let mut secrets = Vec::new();
@@ -210,7 +182,7 @@ impl Inner {
             task: spec.task.clone(),
             epoch: spec.epoch,
             pid: self.pids,
-            started_at_ms: SimClock.wall_millis(),
+            started_at_ms: SimClock::Turmoil.wall_millis(),
             state: TaskState::Running,
         };
         let held = Held {

@@ -13,7 +13,7 @@ use crate::log_store::OpenError;
 use crate::runtime::Blocking;
 use crate::seam::EntropyError;
 use crate::store::Store;
-use crate::transport::Witness;
+use crate::transport::{Network, Witness};
 
 /// How fast replicas notice and decide.
 #[derive(Clone, Debug)]
@@ -83,11 +83,11 @@ impl Timing {
 
 /// What a replica is made of.
 #[derive(Debug)]
-pub struct Parts<N> {
+pub struct Parts {
     /// Its log and snapshot, which also say which member it is.
     pub store: Store,
     /// How the other members are reached.
-    pub network: N,
+    pub network: Network,
     /// How fast replicas notice.
     pub timing: Timing,
     /// Where snapshots are written.

@@ -104,122 +104,92 @@ impl Bounds {
         }
     }
 
-    pub(super) fn now() -> Self {
+    /// At the present time.
+    pub fn now() -> Self {
         Self::at(SystemClock::start().wall_millis())
     }
 
     /// A term, whatever it is said of.
-    ///
-    /// # Errors
-    /// [`Refused`], as for all that follow.
-    pub fn term(&self, term: u64) -> Result<(), Refused> {
-        match term <= self.term || planted(Bug::BelievesAnyTerm) {
-            true => Ok(()),
-            false => Err(Refused::Term {
-                term,
-                most: self.term,
-            }),
-        }
+    pub(super) fn term(&self, term: u64) -> Result<(), Refused> {
+        let most = self.term;
+        require(
+            term <= most || planted(Bug::BelievesAnyTerm),
+            Refused::Term { term, most },
+        )
     }
 
     /// An entry that was there in a term.
     fn entry(&self, id: Option<&LogId>, in_term: u64) -> Result<(), Refused> {
         let Some(id) = id else { return Ok(()) };
         self.term(id.committed_leader_id().term)?;
-        if id.index > self.index {
-            return Err(Refused::Entry {
-                index: id.index,
-                most: self.index,
-            });
-        }
-        match id.committed_leader_id().term <= in_term {
-            true => Ok(()),
-            false => Err(Refused::Contradiction),
-        }
+        let (index, most) = (id.index, self.index);
+        require(index <= most, Refused::Entry { index, most })?;
+        require(id.committed_leader_id().term <= in_term, Refused::Contradiction)
     }
 
     /// The sender's own vote: as the leader that a quorum made it, or as one that asks.
     fn own(&self, from: u64, vote: &Vote, leads: bool) -> Result<(), Refused> {
-        if vote.leader_id().voted_for != from {
-            return Err(Refused::OtherLeader);
-        }
+        require(vote.leader_id().voted_for == from, Refused::OtherLeader)?;
         self.term(vote.leader_id().term)?;
         // A request for votes would be followed, and an append without a leader ends consensus.
-        match vote.is_committed() == leads {
-            true => Ok(()),
-            false => Err(Refused::Contradiction),
-        }
+        require(vote.is_committed() == leads, Refused::Contradiction)
     }
 
     /// A member asks for a vote, or whether it would get one.
-    ///
-    /// # Errors
-    /// As above.
-    pub fn vote(&self, from: u64, request: &VoteRequest<TypeConfig>) -> Result<(), Refused> {
+    pub(super) fn vote(&self, from: u64, request: &VoteRequest<TypeConfig>) -> Result<(), Refused> {
         self.own(from, &request.vote, false)?;
         self.entry(request.last_log_id.as_ref(), request.vote.leader_id().term)
     }
 
     /// A leader appends, or says that it is there.
-    ///
-    /// # Errors
-    /// As above; [`Refused::Gap`] is of honest leaders, too.
-    pub fn append(&self, from: u64, append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Refused> {
+    /// Honest leaders can cause [`Refused::Gap`], too.
+    pub(super) fn append(&self, from: u64, append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Refused> {
         self.own(from, &append.vote, true)?;
         let term = append.vote.leader_id().term;
         self.entry(append.leader_commit.as_ref(), term)?;
-        let ids = || {
-            append
-                .prev_log_id
-                .iter()
-                .chain(append.entries.iter().map(|it| &it.log_id))
-        };
-        ids().try_for_each(|id| self.entry(Some(id), term))?;
+        let entries = append.entries.iter().map(|it| &it.log_id);
+        let ids = append.prev_log_id.iter().chain(entries);
+        ids.clone().try_for_each(|id| self.entry(Some(id), term))?;
         // Consensus trusts its leader in what follows. It must not: openraft 0.10.0-alpha.37 may go on with a stream of entries that
         // it had given up for a snapshot, and what was purged meanwhile is missing in it. What refuses such an append fails the
         // stream, and the leader decides anew what to send; a replica that takes it has a hole in its log.
         let first = append.prev_log_id.map_or(0, |prev| prev.index + 1);
         let indexes = append.entries.iter().map(|it| it.log_id.index);
-        if !indexes.eq((first..).take(append.entries.len())) {
-            return Err(Refused::Gap);
-        }
-        match ids().is_sorted_by_key(|id| id.committed_leader_id().term) {
-            true => Ok(()),
-            false => Err(Refused::Contradiction),
-        }
+        require(indexes.eq((first..).take(append.entries.len())), Refused::Gap)?;
+        let in_order = ids.is_sorted_by_key(|id| id.committed_leader_id().term);
+        require(in_order, Refused::Contradiction)
     }
 
     /// A leader sends a snapshot that covers this.
-    ///
-    /// # Errors
-    /// As above.
-    pub fn snapshot(&self, from: u64, vote: &Vote, meta: &SnapshotMeta) -> Result<(), Refused> {
+    pub(super) fn snapshot(&self, from: u64, vote: &Vote, meta: &SnapshotMeta) -> Result<(), Refused> {
         self.own(from, vote, true)?;
         let last = meta.last_log_id.as_ref();
         self.entry(last, vote.leader_id().term)?;
-        match meta.last_membership.log_id().as_ref() <= last {
-            true => Ok(()),
-            false => Err(Refused::Contradiction),
-        }
+        require(
+            meta.last_membership.log_id().as_ref() <= last,
+            Refused::Contradiction,
+        )
     }
 
     /// A leader asks to take over from it.
-    ///
-    /// # Errors
-    /// As above.
-    pub fn transfer(&self, from: u64, request: &TransferLeaderRequest<TypeConfig>) -> Result<(), Refused> {
+    pub(super) fn transfer(
+        &self,
+        from: u64,
+        request: &TransferLeaderRequest<TypeConfig>,
+    ) -> Result<(), Refused> {
         self.own(from, request.from_leader(), true)?;
         self.entry(request.last_log_id(), request.from_leader().leader_id().term)
     }
 
     /// A voter answers.
-    ///
-    /// # Errors
-    /// As above.
-    pub fn voted(&self, answer: &VoteResponse<TypeConfig>) -> Result<(), Refused> {
+    pub(super) fn voted(&self, answer: &VoteResponse<TypeConfig>) -> Result<(), Refused> {
         self.term(answer.vote.leader_id().term)?;
         self.entry(answer.last_log_id.as_ref(), u64::MAX)
     }
+}
+
+fn require(holds: bool, otherwise: Refused) -> Result<(), Refused> {
+    holds.then_some(()).ok_or(otherwise)
 }
 
 /// Whom this member complained about in its log. Clones share it.

@@ -11,11 +11,10 @@
 //! is remembered over their streams: they flush before they do, and whoever loses its store is another member.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::task::{Poll, Waker};
 
-use futures::{Stream, StreamExt as _};
+use futures::{Stream, StreamExt as _, stream};
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -24,6 +23,7 @@ use super::{APPEND_WAIT, Bounds, Refused, votes};
 use crate::type_config::{LogId, TypeConfig, Vote};
 use bulkhead_proto::planted::{Bug, planted};
 
+type Request = AppendEntriesRequest<TypeConfig>;
 type Answer = StreamAppendResult<TypeConfig>;
 
 /// What an append names, which its answer has to name again.
@@ -37,7 +37,7 @@ struct Asked {
 
 /// The newest entry that each member acknowledged, and to which leader. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct Acknowledged(Arc<Mutex<BTreeMap<u64, (Vote, LogId)>>>);
+pub(super) struct Acknowledged(Arc<Mutex<BTreeMap<u64, (Vote, LogId)>>>);
 
 impl Acknowledged {
     fn newest(&self) -> MutexGuard<'_, BTreeMap<u64, (Vote, LogId)>> {
@@ -45,7 +45,7 @@ impl Acknowledged {
     }
 
     /// A member has this entry, and all before it.
-    pub fn add(&self, member: u64, to: Vote, entry: Option<LogId>) {
+    pub(super) fn add(&self, member: u64, to: Vote, entry: Option<LogId>) {
         let Some(entry) = entry else { return };
         let mut newest = self.newest();
         let known = newest.entry(member).or_insert((to, entry));
@@ -65,7 +65,7 @@ impl Acknowledged {
 
 /// Appends sent to a member and not answered yet.
 #[derive(Debug)]
-pub struct InFlight {
+pub(super) struct InFlight {
     member: u64,
     acknowledged: Acknowledged,
     state: Mutex<State>,
@@ -82,7 +82,7 @@ struct State {
 
 impl InFlight {
     /// Of a new stream to a member.
-    pub fn new(member: u64, acknowledged: Acknowledged) -> Self {
+    pub(super) fn new(member: u64, acknowledged: Acknowledged) -> Self {
         Self {
             member,
             acknowledged,
@@ -96,15 +96,34 @@ impl InFlight {
     }
 
     /// The appends of consensus, each noted as it is taken.
-    pub fn requests<S>(self: &Arc<Self>, input: S) -> Requests<S> {
-        Requests {
-            input,
-            in_flight: self.clone(),
-        }
+    pub(super) fn requests<S>(self: &Arc<Self>, mut input: S) -> impl Stream<Item = Request> + use<S>
+    where
+        S: Stream<Item = Request> + Unpin,
+    {
+        let in_flight = self.clone();
+        stream::poll_fn(move |cx| {
+            // Held while consensus hands one out, since it notes then that it was sent.
+            let mut state = in_flight.state();
+            if state.delivering {
+                state.waiting = Some(cx.waker().clone());
+                return Poll::Pending;
+            }
+            let next = input.poll_next_unpin(cx);
+            if let Poll::Ready(Some(request)) = &next {
+                let last = request.entries.last().map(|entry| entry.log_id);
+                state.asked.push_back(Asked {
+                    vote: request.vote,
+                    previous: request.prev_log_id,
+                    last: last.or(request.prev_log_id),
+                });
+                in_flight.more.notify_one();
+            }
+            next
+        })
     }
 
     /// Consensus asks for an answer: it has made of the last one what it makes of it.
-    pub fn asked(&self) {
+    pub(super) fn asked(&self) {
         let mut state = self.state();
         state.delivering = false;
         if let Some(waiting) = state.waiting.take() {
@@ -117,7 +136,7 @@ impl InFlight {
     /// # Errors
     /// Consensus believes what an answer names. One that names anything but what was asked is refused, and one that takes back what
     /// the member acknowledged.
-    pub fn answered(&self, bounds: &Bounds, answer: Answer) -> Result<Option<Answer>, Refused> {
+    pub(super) fn answered(&self, bounds: &Bounds, answer: Answer) -> Result<Option<Answer>, Refused> {
         let mut state = self.state();
         let asked = state.asked.pop_front().ok_or(Refused::Contradiction)?;
         let fits = match &answer {
@@ -147,7 +166,7 @@ impl InFlight {
     }
 
     /// Resolves when an answer is overdue: something was sent, and nothing came since this was called.
-    pub async fn overdue(&self) {
+    pub(super) async fn overdue(&self) {
         while self.state().asked.is_empty() {
             self.more.notified().await;
         }
@@ -155,45 +174,9 @@ impl InFlight {
     }
 }
 
-/// See [`InFlight::requests`].
-#[derive(Debug)]
-pub struct Requests<S> {
-    input: S,
-    in_flight: Arc<InFlight>,
-}
-
-impl<S> Stream for Requests<S>
-where
-    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
-{
-    type Item = AppendEntriesRequest<TypeConfig>;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let in_flight = self.in_flight.clone();
-        // Held while consensus hands one out, since it notes then that it was sent.
-        let mut state = in_flight.state();
-        if state.delivering {
-            state.waiting = Some(cx.waker().clone());
-            return Poll::Pending;
-        }
-        let next = self.input.poll_next_unpin(cx);
-        if let Poll::Ready(Some(request)) = &next {
-            let last = request.entries.last().map(|entry| entry.log_id);
-            state.asked.push_back(Asked {
-                vote: request.vote,
-                previous: request.prev_log_id,
-                last: last.or(request.prev_log_id),
-            });
-            in_flight.more.notify_one();
-        }
-        next
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use futures::stream;
     use openraft::EntryPayload;
 
     use super::*;

@@ -10,7 +10,7 @@ mod network;
 mod service;
 #[cfg(test)]
 mod tests;
-pub mod votes;
+mod votes;
 mod witness;
 
 use std::time::Duration;
@@ -18,14 +18,15 @@ use std::time::Duration;
 use bulkhead_proto::ClusterId;
 use bulkhead_proto::wire::{AppendEntries, RaftMessage, SnapshotHead};
 use bytes::Bytes;
+use futures::stream::BoxStream;
 use prost::Message;
+use tonic::Status;
 
 use crate::encoding::{from_head, to_head};
 use bounds::Complaints;
 
 pub use bounds::{Bounds, Refused};
-pub use in_flight::{Acknowledged, InFlight};
-pub use network::{Dial, DialError, Network};
+pub use network::{Calling, Carrier, Dial, DialError, Network, Requests};
 pub use service::{BindPeer, RaftService};
 pub use witness::{MarkKey, RolledBack, Witness};
 
@@ -35,6 +36,9 @@ const APPEND_WAIT: Duration = Duration::from_secs(2);
 const CHUNK_WAIT: Duration = Duration::from_secs(10);
 /// Bytes of a snapshot in all: what a manager may have to hold decoded.
 const SNAPSHOT_BYTES: usize = 1 << 30;
+
+/// The messages that arrive in one direction of a call. An error ends them.
+pub type Messages = BoxStream<'static, Result<RaftMessage, Status>>;
 
 /// Whose messages these are. The same on every message of one connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

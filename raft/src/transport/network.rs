@@ -6,26 +6,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bulkhead_proto::limits;
-use bulkhead_proto::wire::raft_client::RaftClient;
 use bulkhead_proto::wire::{Ballot, RaftMessage};
+use bulkhead_proto::{Method, limits};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt as _, stream};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
     TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use prost::Message;
 use tokio::time::{sleep, timeout};
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status, Streaming};
+use tonic::{Code, Request, Status};
+use tonic_prost::ProstCodec;
 
 use super::bounds::{Bounds, Refused};
-use super::message::{from_append, from_transfer, from_vote_request, to_appended, to_vote_response};
-use super::{APPEND_WAIT, Acknowledged, Binding, CHUNK_WAIT, InFlight, Voice, Witness, votes};
+use super::in_flight::{Acknowledged, InFlight};
+use super::message::{self, AppendResult};
+use super::{APPEND_WAIT, Binding, CHUNK_WAIT, Messages, Voice, Witness, votes};
 use crate::encoding::{from_head, to_vote};
 use crate::state::{State, chunks};
 use crate::state_machine::Snapshot;
@@ -45,38 +48,73 @@ pub trait Dial: Send + Sync + 'static {
     fn channel(&self, id: u64, member: &Member) -> Result<Channel, DialError>;
 }
 
-/// The other members, over gRPC.
-pub struct Network<D>(Arc<Shared<D>>);
+/// Takes the messages of a call to a member's [`super::RaftService`] and brings the answers back: gRPC over the channels of a
+/// [`Dial`], or the network of a simulation.
+pub trait Carrier: Send + Sync + 'static {
+    /// Calls a method of the `Raft` service. Most methods take one request and give one answer.
+    fn call(&self, to: u64, member: &Member, method: Method, requests: Requests) -> Calling;
 
-struct Shared<D> {
-    dial: D,
+    /// Is told when an answer of a member was refused, so that a simulation can check that the member deserved it.
+    fn refused(&self, _from: u64, _refused: Refused) {}
+}
+
+/// The messages that a caller sends.
+pub type Requests = BoxStream<'static, RaftMessage>;
+/// A call that is being opened. It resolves to the answers.
+pub type Calling = BoxFuture<'static, Result<Messages, Status>>;
+
+impl<D: Dial> Carrier for D {
+    /// Each call asks for the channel, which is another one once this member's credentials changed.
+    fn call(&self, to: u64, member: &Member, method: Method, requests: Requests) -> Calling {
+        over_grpc(self.channel(to, member), method, requests)
+    }
+}
+
+/// To gRPC, a call with one message in each direction is a stream like any other.
+fn over_grpc(channel: Result<Channel, DialError>, method: Method, requests: Requests) -> Calling {
+    Box::pin(async move {
+        let mut client = Grpc::new(channel.map_err(|error| Status::unavailable(error.to_string()))?)
+            .max_decoding_message_size(limits::MESSAGE_BYTES)
+            .max_encoding_message_size(limits::MESSAGE_BYTES);
+        let ready = client.ready().await;
+        ready.map_err(|error| Status::unavailable(error.to_string()))?;
+        let path = PathAndQuery::from_static(method.path());
+        let answers = client.streaming(Request::new(requests), path, ProstCodec::default());
+        Ok(answers.await?.into_inner().boxed())
+    })
+}
+
+/// The other members, as consensus reaches them.
+#[derive(Clone)]
+pub struct Network {
+    carrier: Arc<dyn Carrier>,
     voice: Voice,
     acknowledged: Acknowledged,
 }
 
-impl<D> std::fmt::Debug for Network<D> {
+impl std::fmt::Debug for Network {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Network").field(&self.0.voice.binding).finish()
+        f.debug_tuple("Network").field(&self.voice.binding).finish()
     }
 }
 
-impl<D: Dial> Network<D> {
-    /// Reaches members by these channels, as this member.
-    pub fn new(dial: D, binding: Binding, witness: Witness) -> Self {
-        Self(Arc::new(Shared {
-            dial,
+impl Network {
+    /// Reaches members by this carrier, as the member that the binding names.
+    pub fn new(carrier: impl Carrier, binding: Binding, witness: Witness) -> Self {
+        Self {
+            carrier: Arc::new(carrier),
             voice: Voice::new(binding, witness),
             acknowledged: Acknowledged::default(),
-        }))
+        }
     }
 }
 
-impl<D: Dial> RaftNetworkFactory<TypeConfig> for Network<D> {
-    type Network = Peer<D>;
+impl RaftNetworkFactory<TypeConfig> for Network {
+    type Network = Peer;
 
-    async fn new_client(&mut self, target: u64, member: &Member) -> Peer<D> {
+    async fn new_client(&mut self, target: u64, member: &Member) -> Peer {
         Peer {
-            network: self.0.clone(),
+            network: self.clone(),
             target,
             member: member.clone(),
         }
@@ -84,28 +122,31 @@ impl<D: Dial> RaftNetworkFactory<TypeConfig> for Network<D> {
 }
 
 /// One other member.
-pub struct Peer<D> {
-    network: Arc<Shared<D>>,
+#[derive(Debug)]
+pub struct Peer {
+    network: Network,
     target: u64,
     member: Member,
 }
 
-impl<D> std::fmt::Debug for Peer<D> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Peer").field(&self.target).finish()
-    }
-}
-
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
+type Candidacy = VoteRequest<TypeConfig>;
+type Voted = VoteResponse<TypeConfig>;
 
-impl<D: Dial> Peer<D> {
-    /// Each call asks for the channel, which is another one once this member's credentials changed.
-    fn client(&self) -> RpcResult<RaftClient<Channel>> {
-        let channel = self.network.dial.channel(self.target, &self.member);
-        let channel = channel.map_err(|error| Unreachable::new(&error))?;
-        Ok(RaftClient::new(channel)
-            .max_decoding_message_size(limits::MESSAGE_BYTES)
-            .max_encoding_message_size(limits::MESSAGE_BYTES))
+impl Peer {
+    async fn call(&self, method: Method, requests: Requests) -> RpcResult<Messages> {
+        let carrier = &self.network.carrier;
+        let calling = carrier.call(self.target, &self.member, method, requests);
+        calling.await.map_err(failed)
+    }
+
+    /// Makes a call that has one answer.
+    async fn call_for_ballot(&self, method: Method, requests: Requests) -> RpcResult<Ballot> {
+        let mut answers = self.call(method, requests).await?;
+        let answer = answers.try_next().await.map_err(failed)?;
+        // The status of the call comes last.
+        while answers.try_next().await.map_err(failed)?.is_some() {}
+        self.open(answer.ok_or_else(|| Unreachable::from_string("the call ended without an answer"))?)
     }
 
     /// What an answer holds, once it was looked at for what it says of this member's own store.
@@ -115,44 +156,67 @@ impl<D: Dial> Peer<D> {
         Ok(M::decode(answer.payload).map_err(|error| NetworkError::new(&error))?)
     }
 
-    /// An answer, unless no such member gives it.
-    fn believe<T>(&self, answer: T, checked: Result<(), Refused>) -> RpcResult<T> {
-        checked.map(|()| answer).map_err(|refused| self.refuse(refused))
+    /// Fails the call where the member answered what it must not.
+    fn believe<T>(&self, checked: Result<T, Refused>) -> RpcResult<T> {
+        checked.map_err(|refused| {
+            self.network.carrier.refused(self.target, refused);
+            Unreachable::new(&self.network.voice.complaints.about(self.target, refused)).into()
+        })
     }
 
-    fn refuse(&self, refused: Refused) -> RPCError<TypeConfig> {
-        Unreachable::new(&self.network.voice.complaints.about(self.target, refused)).into()
-    }
-
-    fn late(&self, action: RPCTypes, limit: Duration) -> Timeout<TypeConfig> {
-        Timeout {
+    fn late(&self, action: RPCTypes, limit: Duration) -> RPCError<TypeConfig> {
+        RPCError::Timeout(Timeout {
             action,
             id: self.network.voice.binding.member,
             target: self.target,
             timeout: limit,
-        }
+        })
     }
 
     /// One question with one answer.
-    async fn ask(
-        &self,
-        action: RPCTypes,
-        option: &RPCOption,
-        question: Ballot,
-        call: impl AsyncFnOnce(RaftClient<Channel>, RaftMessage) -> Result<Response<RaftMessage>, Status>,
-    ) -> RpcResult<Ballot> {
-        let limit = option.hard_ttl();
-        let asked = call(self.client()?, self.network.voice.say(self.target, &question));
-        let answer = timeout(limit, asked).await;
-        let answer = answer.map_err(|_| self.late(action, limit))?.map_err(failed)?;
-        self.open(answer.into_inner())
+    async fn ask(&self, method: Method, question: Ballot, limit: Duration) -> RpcResult<Ballot> {
+        let action = match method {
+            Method::RaftTransferLeader => RPCTypes::TransferLeader,
+            _ => RPCTypes::Vote,
+        };
+        let question = stream::iter([self.network.voice.say(self.target, &question)]);
+        let answer = timeout(limit, self.call_for_ballot(method, question.boxed())).await;
+        answer.map_err(|_| self.late(action, limit))?
     }
 
-    /// What a voter answers to a candidate, or to one that would be.
-    fn voted(&self, asked: Vote, answer: Ballot) -> RpcResult<VoteResponse<TypeConfig>> {
-        let answer = to_vote_response(answer);
-        let checked = Bounds::now().voted(&answer);
-        self.believe(votes::answered(asked, self.target, answer), checked)
+    /// Asks for a vote or a pre-vote.
+    async fn canvass(&self, method: Method, request: Candidacy, option: RPCOption) -> RpcResult<Voted> {
+        let answer = self.ask(method, message::from_vote_request(&request), option.hard_ttl());
+        let answer = message::to_vote_response(answer.await?);
+        self.believe(Bounds::now().voted(&answer))?;
+        Ok(votes::answered(request.vote, self.target, answer))
+    }
+
+    /// Waits for a step of an append stream, unless an answer becomes overdue first.
+    async fn in_time<T>(&self, in_flight: &InFlight, step: impl Future<Output = T>) -> RpcResult<T> {
+        tokio::select! {
+            biased;
+            done = step => Ok(done),
+            () = in_flight.overdue() => Err(self.late(RPCTypes::AppendEntries, APPEND_WAIT)),
+        }
+    }
+
+    /// The next answer of an append stream that consensus is to be told; `None` where the stream ended.
+    async fn appended(
+        &self,
+        in_flight: &InFlight,
+        answers: &mut Messages,
+    ) -> RpcResult<Option<AppendResult>> {
+        in_flight.asked();
+        while let Some(answer) = self.in_time(in_flight, answers.next()).await? {
+            let said = message::to_appended(self.open(answer.map_err(failed)?)?);
+            let said = said.map_err(|error| NetworkError::new(&error))?;
+            // An answer is held back where a later one says the same.
+            if let Some(told) = self.believe(in_flight.answered(&Bounds::now(), said))? {
+                return Ok(Some(told));
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -164,43 +228,7 @@ fn failed(status: Status) -> RPCError<TypeConfig> {
     }
 }
 
-/// The answers of one append stream, up to the first that ends it.
-struct Answers<'a, D> {
-    peer: &'a Peer<D>,
-    messages: Streaming<RaftMessage>,
-    in_flight: Arc<InFlight>,
-}
-
-impl<D: Dial> Answers<'_, D> {
-    /// What consensus is told of an answer; nothing, where a later one says the same.
-    fn heard(&self, message: RaftMessage) -> RpcResult<Option<StreamAppendResult<TypeConfig>>> {
-        let said = to_appended(self.peer.open(message)?).map_err(|error| NetworkError::new(&error))?;
-        let answered = self.in_flight.answered(&Bounds::now(), said);
-        answered.map_err(|refused| self.peer.refuse(refused))
-    }
-
-    async fn next(&mut self) -> Option<RpcResult<StreamAppendResult<TypeConfig>>> {
-        self.in_flight.asked();
-        loop {
-            let message = tokio::select! {
-                biased;
-                message = self.messages.message() => message,
-                () = self.in_flight.overdue() => {
-                    return Some(Err(self.peer.late(RPCTypes::AppendEntries, APPEND_WAIT).into()));
-                }
-            };
-            let answer = match message {
-                Ok(message) => self.heard(message?),
-                Err(status) => Err(failed(status)),
-            };
-            if let Some(answer) = answer.transpose() {
-                return Some(answer);
-            }
-        }
-    }
-}
-
-impl<D: Dial> RaftNetworkV2<TypeConfig> for Peer<D> {
+impl RaftNetworkV2<TypeConfig> for Peer {
     type SnapshotData = State;
 
     /// Never asked for: consensus appends by streams.
@@ -217,7 +245,7 @@ impl<D: Dial> RaftNetworkV2<TypeConfig> for Peer<D> {
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
@@ -232,51 +260,27 @@ impl<D: Dial> RaftNetworkV2<TypeConfig> for Peer<D> {
             let (voice, target) = (self.network.voice.clone(), self.target);
             let requests = stream::once(async { first })
                 .chain(input)
-                .map(move |request| voice.say(target, &from_append(&request)));
-            let mut client = self.client()?;
-            let opened = client.append(requests);
+                .map(move |request| voice.say(target, &message::from_append(&request)));
             // The peer answers the call itself once it has the first request; idle until then is not late.
-            let messages = tokio::select! {
-                biased;
-                opened = opened => opened.map_err(failed)?.into_inner(),
-                () = in_flight.overdue() => {
-                    return Err(self.late(RPCTypes::AppendEntries, APPEND_WAIT).into());
-                }
-            };
-            let answers = Answers {
-                peer: &*self,
-                messages,
-                in_flight,
-            };
+            let opened = self.call(Method::RaftAppend, requests.boxed());
+            let answers = self.in_time(&in_flight, opened).await??;
             // A refused append ends the stream: what was pipelined behind it is refused as well.
-            let answers = stream::unfold(Some(answers), |answers| async move {
-                let mut answers = answers?;
-                let answer = answers.next().await?;
-                let more = matches!(answer, Ok(Ok(_))).then_some(answers);
+            let answers = stream::unfold(Some((&*self, in_flight, answers)), |open| async move {
+                let (peer, in_flight, mut answers) = open?;
+                let answer = peer.appended(&in_flight, &mut answers).await.transpose()?;
+                let more = matches!(answer, Ok(Ok(_))).then_some((peer, in_flight, answers));
                 Some((answer, more))
             });
             Ok(answers.boxed())
         })
     }
 
-    async fn vote(
-        &mut self,
-        request: VoteRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> RpcResult<VoteResponse<TypeConfig>> {
-        let call = async |mut client: RaftClient<Channel>, asked| client.vote(asked).await;
-        let answer = self.ask(RPCTypes::Vote, &option, from_vote_request(&request), call);
-        self.voted(request.vote, answer.await?)
+    async fn vote(&mut self, request: Candidacy, option: RPCOption) -> RpcResult<Voted> {
+        self.canvass(Method::RaftVote, request, option).await
     }
 
-    async fn pre_vote(
-        &mut self,
-        request: VoteRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> RpcResult<VoteResponse<TypeConfig>> {
-        let call = async |mut client: RaftClient<Channel>, asked| client.pre_vote(asked).await;
-        let answer = self.ask(RPCTypes::Vote, &option, from_vote_request(&request), call);
-        self.voted(request.vote, answer.await?)
+    async fn pre_vote(&mut self, request: Candidacy, option: RPCOption) -> RpcResult<Voted> {
+        self.canvass(Method::RaftPreVote, request, option).await
     }
 
     async fn full_snapshot(
@@ -297,8 +301,8 @@ impl<D: Dial> RaftNetworkV2<TypeConfig> for Peer<D> {
                 counter.fetch_add(1, Ordering::Relaxed);
                 voice.send(target, payload.into())
             });
-        let mut client = self.client()?;
-        let mut sending = pin!(client.install_snapshot(stream::iter(messages)));
+        let messages = stream::iter(messages).boxed();
+        let mut sending = pin!(self.call_for_ballot(Method::RaftInstallSnapshot, messages));
         let mut cancel = pin!(cancel);
         let mut deadline = pin!(sleep(option.hard_ttl()));
         loop {
@@ -306,14 +310,14 @@ impl<D: Dial> RaftNetworkV2<TypeConfig> for Peer<D> {
             tokio::select! {
                 biased;
                 answer = &mut sending => {
-                    let answer = answer.map_err(failed)?.into_inner();
-                    let heard = to_vote(self.open::<Ballot>(answer)?.vote);
+                    let heard = to_vote(answer?.vote);
                     let checked = Bounds::now().term(heard.leader_id().term);
                     let counts = votes::counts(&vote, self.target, heard);
                     if counts == vote {
                         self.network.acknowledged.add(self.target, vote, last);
                     }
-                    return Ok(self.believe(SnapshotResponse::new(counts), checked)?);
+                    self.believe(checked)?;
+                    return Ok(SnapshotResponse::new(counts));
                 }
                 closed = &mut cancel => return Err(closed.into()),
                 () = &mut deadline => {
@@ -333,8 +337,8 @@ impl<D: Dial> RaftNetworkV2<TypeConfig> for Peer<D> {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<Result<(), TransferLeaderError<TypeConfig>>> {
-        let call = async |mut client: RaftClient<Channel>, asked| client.transfer_leader(asked).await;
-        let answer = self.ask(RPCTypes::TransferLeader, &option, from_transfer(&request), call);
+        let question = message::from_transfer(&request);
+        let answer = self.ask(Method::RaftTransferLeader, question, option.hard_ttl());
         answer.await.map(|_taken| Ok(())) // who does not take it refuses the call
     }
 }

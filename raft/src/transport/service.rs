@@ -1,14 +1,14 @@
 //! What other members ask of this one.
 
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::future::ready;
+use std::sync::{Arc, OnceLock};
 
 use bulkhead_proto::refusal::refuse;
 use bulkhead_proto::wire::{Ballot, RaftMessage, raft_server};
-use bulkhead_proto::{Code, limits};
+use bulkhead_proto::{Code, Method, limits};
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _, stream};
-use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use openraft::raft::AppendEntriesRequest;
 use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -16,11 +16,15 @@ use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use super::bounds::{Bounds, Refused};
 use super::message::{from_appended, from_vote_response, to_append, to_transfer, to_vote_request};
-use super::{Binding, CHUNK_WAIT, SNAPSHOT_BYTES, Voice, Witness, votes};
+use super::{Binding, CHUNK_WAIT, Calling, Messages, SNAPSHOT_BYTES, Voice, Witness, votes};
 use crate::encoding::{Malformed, from_vote, to_head};
 use crate::state::Decoder;
 use crate::state_machine::Snapshot;
 use crate::{Raft, Replica, TypeConfig};
+
+type Append = AppendEntriesRequest<TypeConfig>;
+type Answer = Result<RaftMessage, Status>;
+type Reply<T> = Result<Response<T>, Status>;
 
 /// Who may speak for a member: decided from what the handshake proved.
 pub trait BindPeer: Send + Sync + 'static {
@@ -62,11 +66,22 @@ impl RaftService {
             .max_encoding_message_size(limits::MESSAGE_BYTES)
     }
 
-    /// Opens a request of one message: checks whose it is, decodes it, and gives the sender.
-    fn open(&self, request: Request<RaftMessage>) -> Result<(u64, Ballot), Status> {
-        let (_, extensions, message) = request.into_parts();
-        self.check(&extensions, &message)?;
-        Ok((message.from, read(message.payload)?))
+    /// Answers a call, whichever [`super::Carrier`] brought it. `caller` is what the handshake proved.
+    pub fn serve(&self, method: Method, caller: Extensions, mut messages: Messages) -> Calling {
+        let service = self.clone();
+        Box::pin(async move {
+            let answer = match method {
+                Method::RaftAppend => return service.take_appends(caller, messages).await,
+                Method::RaftInstallSnapshot => service.take_snapshot(&caller, messages).await?,
+                _ => {
+                    let message = next(&mut messages, "no message came").await?;
+                    service
+                        .take_ballot(method, &caller, message.unwrap_or_default())
+                        .await?
+                }
+            };
+            Ok(stream::iter([Ok(answer)]).boxed())
+        })
     }
 
     fn check(&self, extensions: &Extensions, message: &RaftMessage) -> Result<(), Status> {
@@ -92,134 +107,74 @@ impl RaftService {
         checked.map_err(|refused| self.voice.complaints.about(from, refused).into())
     }
 
-    /// Who asks for a vote, and for which.
-    fn candidacy(&self, request: Request<RaftMessage>) -> Result<(u64, VoteRequest<TypeConfig>), Status> {
-        let (from, asked) = self.open(request)?;
-        let asked = to_vote_request(asked);
-        self.believe(from, Bounds::now().vote(from, &asked))?;
-        Ok((from, votes::asked(asked)))
+    /// A request for a vote or a pre-vote, or a leader's request to take over from it.
+    async fn take_ballot(&self, method: Method, caller: &Extensions, message: RaftMessage) -> Answer {
+        self.check(caller, &message)?;
+        let (from, ballot) = (message.from, read(message.payload)?);
+        if method == Method::RaftTransferLeader {
+            let transfer = to_transfer(ballot);
+            self.believe(from, Bounds::now().transfer(from, &transfer))?;
+            let taken = self
+                .raft
+                .handle_transfer_leader(transfer)
+                .await
+                .map_err(stopped)?;
+            taken.map_err(|error| Status::failed_precondition(error.to_string()))?;
+            return Ok(self.voice.say(from, &Ballot::default()));
+        }
+        let request = to_vote_request(ballot);
+        self.believe(from, Bounds::now().vote(from, &request))?;
+        let voted = match method {
+            Method::RaftVote => self.raft.vote(votes::asked(request)).await,
+            _ => self.raft.pre_vote(votes::asked(request)).await,
+        };
+        Ok(self
+            .voice
+            .say(from, &from_vote_response(&voted.map_err(stopped)?)))
     }
 
-    /// An append that a leader may send.
-    fn append_of(&self, from: u64, payload: Bytes) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
-        let append = to_append(read(payload)?).map_err(malformed)?;
-        self.believe(from, Bounds::now().append(from, &append))?;
+    async fn unary(&self, method: Method, request: Request<RaftMessage>) -> Reply<RaftMessage> {
+        let (_, caller, message) = request.into_parts();
+        self.take_ballot(method, &caller, message)
+            .await
+            .map(Response::new)
+    }
+
+    /// An append that this caller may send, as a leader.
+    fn open_append(&self, caller: &Extensions, message: RaftMessage) -> Result<Append, Status> {
+        self.check(caller, &message)?;
+        let append = to_append(read(message.payload)?).map_err(malformed)?;
+        self.believe(message.from, Bounds::now().append(message.from, &append))?;
         Ok(append)
     }
 
-    fn answer(&self, to: u64, said: &Ballot) -> Response<RaftMessage> {
-        Response::new(self.voice.say(to, said))
-    }
-}
-
-/// A message of the expected kind. What is wrong with other bytes is not said.
-fn read<M: Message + Default>(payload: Bytes) -> Result<M, Status> {
-    M::decode(payload).map_err(|error| malformed(error.into()))
-}
-
-fn malformed(error: Malformed) -> Status {
-    Status::invalid_argument(error.to_string())
-}
-
-fn stopped() -> Status {
-    Status::unavailable("this replica stopped")
-}
-
-/// The requests of one append stream, up to the first that is refused; why is left in `refusal`.
-struct Requests {
-    service: RaftService,
-    extensions: Extensions,
-    messages: Streaming<RaftMessage>,
-    refusal: Arc<Mutex<Option<Status>>>,
-}
-
-impl Requests {
-    async fn next(mut self) -> Option<(AppendEntriesRequest<TypeConfig>, Self)> {
-        let message = match self.messages.message().await {
-            Ok(message) => message?,
-            Err(_) => return None, // the caller is gone; nobody reads an answer
-        };
-        let service = &self.service;
-        let checked = service.check(&self.extensions, &message);
-        let opened = checked.and_then(|()| service.append_of(message.from, message.payload));
-        match opened {
-            Ok(request) => Some((request, self)),
-            Err(status) => {
-                *self.refusal.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
-                None
-            }
-        }
-    }
-}
-
-#[tonic::async_trait]
-impl raft_server::Raft for RaftService {
-    type AppendStream = Pin<Box<dyn Stream<Item = Result<RaftMessage, Status>> + Send>>;
-
-    async fn append(
-        &self,
-        request: Request<Streaming<RaftMessage>>,
-    ) -> Result<Response<Self::AppendStream>, Status> {
-        let (_, extensions, mut messages) = request.into_parts();
+    /// Hands appends to consensus up to the first one that is refused. The refusal follows the answers to those before it.
+    async fn take_appends(self, caller: Extensions, mut messages: Messages) -> Result<Messages, Status> {
         // The first message says who it is; openraft opens no stream without one.
-        let Some(first) = timeout(CHUNK_WAIT, messages.message())
-            .await
-            .map_err(|_| Status::deadline_exceeded("no append came"))??
-        else {
-            return Ok(Response::new(Box::pin(stream::empty())));
+        let Some(first) = next(&mut messages, "no append came").await? else {
+            return Ok(stream::empty().boxed());
         };
-        self.check(&extensions, &first)?;
-        let to = first.from;
-        let opened = self.append_of(to, first.payload)?;
-        let refusal = Arc::new(Mutex::new(None));
-        let rest = Requests {
-            service: self.clone(),
-            extensions,
-            messages,
-            refusal: refusal.clone(),
-        };
-        let requests = stream::once(async move { opened }).chain(stream::unfold(rest, Requests::next));
-        let voice = self.voice.clone();
-        let answers = self.raft.stream_append(requests).map(move |result| match result {
-            Ok(result) => Ok(voice.say(to, &from_appended(&result))),
-            Err(_) => Err(stopped()),
+        let (leader, first) = (first.from, self.open_append(&caller, first)?);
+        let refusal = Arc::new(OnceLock::new());
+        let (service, refuse) = (self.clone(), refusal.clone());
+        let rest = messages.scan((), move |(), message| {
+            // After an error the caller is gone, and nobody reads an answer.
+            let opened = message.ok().map(|message| service.open_append(&caller, message));
+            ready(opened.and_then(|opened| opened.map_err(|status| refuse.set(status)).ok()))
         });
-        let refused = stream::once(async move {
-            let refusal = refusal.lock().unwrap_or_else(PoisonError::into_inner).take();
-            refusal.map(Err)
-        });
-        Ok(Response::new(Box::pin(
-            answers.chain(refused.filter_map(|refusal| async move { refusal })),
-        )))
+        let answers = self.raft.stream_append(stream::iter([first]).chain(rest));
+        let answers = answers.map_ok(move |result| self.voice.say(leader, &from_appended(&result)));
+        let refused = stream::once(async move { refusal.get().cloned().map(Err) }).filter_map(ready);
+        Ok(answers.map_err(stopped).chain(refused).boxed())
     }
 
-    async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let (from, vote) = self.candidacy(request)?;
-        let voted = self.raft.vote(vote).await.map_err(|_| stopped())?;
-        Ok(self.answer(from, &from_vote_response(&voted)))
-    }
-
-    async fn pre_vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let (from, vote) = self.candidacy(request)?;
-        let voted = self.raft.pre_vote(vote).await.map_err(|_| stopped())?;
-        Ok(self.answer(from, &from_vote_response(&voted)))
-    }
-
-    async fn install_snapshot(
-        &self,
-        request: Request<Streaming<RaftMessage>>,
-    ) -> Result<Response<RaftMessage>, Status> {
-        let _one = self
-            .installing
-            .try_acquire()
-            .map_err(|_| Status::resource_exhausted("a snapshot is being installed already"))?;
-        let (_, extensions, mut messages) = request.into_parts();
+    async fn take_snapshot(&self, caller: &Extensions, mut messages: Messages) -> Answer {
+        let one = self.installing.try_acquire();
+        let _one = one.map_err(|_| Status::resource_exhausted("a snapshot is being installed already"))?;
         let mut next = async || {
-            let message = timeout(CHUNK_WAIT, messages.message())
-                .await
-                .map_err(|_| Status::deadline_exceeded("the next chunk of the snapshot did not come"))??;
+            let message = next(&mut messages, "the next chunk of the snapshot did not come").await?;
             message
-                .map(|message| self.check(&extensions, &message).map(|()| message))
+                .map(|message| self.check(caller, &message).map(|()| message))
                 .transpose()
         };
         let missing = || Status::invalid_argument("the snapshot has no head");
@@ -247,22 +202,60 @@ impl raft_server::Raft for RaftService {
             return Err(Status::invalid_argument("the snapshot's head and state differ"));
         }
         let installed = self.raft.install_full_snapshot(vote, snapshot).await;
-        let vote = from_vote(&installed.map_err(|_| stopped())?.vote);
+        let vote = from_vote(&installed.map_err(stopped)?.vote);
         let answer = Ballot {
             vote,
             ..Ballot::default()
         };
-        Ok(self.answer(from, &answer))
+        Ok(self.voice.say(from, &answer))
+    }
+}
+
+/// The next message of a call, which must come in time.
+async fn next(messages: &mut Messages, late: &str) -> Result<Option<RaftMessage>, Status> {
+    let message = timeout(CHUNK_WAIT, messages.try_next()).await;
+    message.map_err(|_| Status::deadline_exceeded(late))?
+}
+
+/// A message of the expected kind. What is wrong with other bytes is not said.
+fn read<M: Message + Default>(payload: Bytes) -> Result<M, Status> {
+    M::decode(payload).map_err(|error| malformed(error.into()))
+}
+
+fn malformed(error: Malformed) -> Status {
+    Status::invalid_argument(error.to_string())
+}
+
+fn stopped<E>(_: E) -> Status {
+    Status::unavailable("this replica stopped")
+}
+
+#[tonic::async_trait]
+impl raft_server::Raft for RaftService {
+    type AppendStream = Messages;
+
+    async fn append(&self, request: Request<Streaming<RaftMessage>>) -> Reply<Messages> {
+        let (_, caller, messages) = request.into_parts();
+        let answers = self.clone().take_appends(caller, messages.boxed());
+        answers.await.map(Response::new)
     }
 
-    async fn transfer_leader(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let (from, transfer) = self.open(request)?;
-        let transfer = to_transfer(transfer);
-        self.believe(from, Bounds::now().transfer(from, &transfer))?;
-        let taken = self.raft.handle_transfer_leader(transfer).await;
-        match taken.map_err(|_| stopped())? {
-            Ok(()) => Ok(self.answer(from, &Ballot::default())),
-            Err(error) => Err(Status::failed_precondition(error.to_string())),
-        }
+    async fn install_snapshot(&self, request: Request<Streaming<RaftMessage>>) -> Reply<RaftMessage> {
+        let (_, caller, messages) = request.into_parts();
+        self.take_snapshot(&caller, messages.boxed())
+            .await
+            .map(Response::new)
+    }
+
+    async fn vote(&self, request: Request<RaftMessage>) -> Reply<RaftMessage> {
+        self.unary(Method::RaftVote, request).await
+    }
+
+    async fn pre_vote(&self, request: Request<RaftMessage>) -> Reply<RaftMessage> {
+        self.unary(Method::RaftPreVote, request).await
+    }
+
+    async fn transfer_leader(&self, request: Request<RaftMessage>) -> Reply<RaftMessage> {
+        self.unary(Method::RaftTransferLeader, request).await
     }
 }

@@ -6,7 +6,7 @@ use crate::{TypeConfig, Vote, log_id};
 use bulkhead_proto::planted::{Bug, planted};
 
 /// What a voter is asked.
-pub fn asked(request: VoteRequest<TypeConfig>) -> VoteRequest<TypeConfig> {
+pub(super) fn asked(request: VoteRequest<TypeConfig>) -> VoteRequest<TypeConfig> {
     match planted(Bug::VotesForStaleLog) {
         true => VoteRequest {
             last_log_id: Some(log_id(u64::MAX, u64::MAX)),
@@ -20,7 +20,7 @@ pub fn asked(request: VoteRequest<TypeConfig>) -> VoteRequest<TypeConfig> {
 ///
 /// Consensus takes over such a vote as it is. It would lead by one that names itself, without an election, and follow whoever
 /// else is named, who may never have stood for one.
-pub fn counts(asked: &Vote, by: u64, vote: Vote) -> Vote {
+pub(super) fn counts(asked: &Vote, by: u64, vote: Vote) -> Vote {
     let term = vote.leader_id().term;
     match term > asked.leader_id().term && !planted(Bug::BelievesWhoLeads) {
         true => Vote::new(term, by),
@@ -29,7 +29,7 @@ pub fn counts(asked: &Vote, by: u64, vote: Vote) -> Vote {
 }
 
 /// What a candidate that asked for this vote is answered by a member.
-pub fn answered(asked: Vote, by: u64, answer: VoteResponse<TypeConfig>) -> VoteResponse<TypeConfig> {
+pub(super) fn answered(asked: Vote, by: u64, answer: VoteResponse<TypeConfig>) -> VoteResponse<TypeConfig> {
     match planted(Bug::CountsRefusedVotes) {
         true => VoteResponse {
             vote: asked,

@@ -7,18 +7,18 @@ use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::rc::Rc;
 use std::time::Duration;
 
 use bulkhead_identity::seam::{Clock, Entropy as _};
-use bulkhead_identity::simulated::{Accept, Io, World as Simulated};
-use futures::FutureExt as _;
+use bulkhead_identity::simulated::{self, Accept, Io, Up, World as Simulated};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use turmoil::net::{TcpListener, TcpStream};
 
-use crate::sim::START_MS;
-use crate::sim::dice::Dice;
+use super::START_MS;
+use super::dice::Dice;
 
 /// Bytes of a local socket that nobody has read yet.
 const LOCAL_BYTES: usize = 64 << 10;
@@ -31,40 +31,32 @@ const KEYS: &[u8] = include_bytes!("keys.bin");
 const KEY_BYTES: usize = 138;
 
 /// One world, for one run, on one thread.
-pub(super) struct World {
+struct World {
+    clock: SimClock,
     entropy: Dice,
     /// Keys that were given out.
     keys: Cell<usize>,
     local: RefCell<BTreeMap<PathBuf, mpsc::Sender<Box<dyn Io>>>>,
 }
 
-impl World {
-    pub(super) fn new(entropy: Dice) -> Self {
-        Self {
-            entropy,
-            keys: Cell::new(0),
-            local: RefCell::default(),
-        }
-    }
+/// Puts a new world in the system's place, for this thread and until the guard is dropped.
+pub(crate) fn put_up(seed: u64, clock: SimClock) -> Up {
+    simulated::put_up(Rc::new(World {
+        clock,
+        entropy: Dice::new(seed, 2),
+        keys: Cell::new(0),
+        local: RefCell::default(),
+    }))
 }
 
 impl Simulated for World {
     fn bind(&self, at: &str) -> BoxFuture<'static, io::Result<Box<dyn Accept>>> {
-        let at = at.parse::<SocketAddr>();
-        async move {
-            let at = at.map_err(io::Error::other)?;
-            let door: Box<dyn Accept> = Box::new(Door(TcpListener::bind(at).await?));
-            Ok(door)
-        }
-        .boxed()
+        let at = at.parse::<SocketAddr>().map_err(io::Error::other);
+        Box::pin(async move { Ok(Box::new(Door(TcpListener::bind(at?).await?)) as Box<dyn Accept>) })
     }
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
-        async move {
-            let stream: Box<dyn Io> = Box::new(TcpStream::connect(to).await?);
-            Ok(stream)
-        }
-        .boxed()
+        Box::pin(async move { Ok(Box::new(TcpStream::connect(to).await?) as Box<dyn Io>) })
     }
 
     fn listen_local(&self, path: &Path) -> io::Result<mpsc::Receiver<Box<dyn Io>>> {
@@ -84,7 +76,7 @@ impl Simulated for World {
     }
 
     fn wall_millis(&self) -> u64 {
-        SimClock.wall_millis()
+        self.clock.wall_millis()
     }
 
     fn fill(&self, buffer: &mut [u8]) {
@@ -93,8 +85,7 @@ impl Simulated for World {
     }
 
     fn key(&self) -> Option<Vec<u8>> {
-        let number = self.keys.get();
-        self.keys.set(number + 1);
+        let number = self.keys.replace(self.keys.get() + 1);
         KEYS.chunks_exact(KEY_BYTES).nth(number).map(<[u8]>::to_vec)
     }
 }
@@ -109,42 +100,36 @@ impl fmt::Debug for Door {
 
 impl Accept for Door {
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Io>, SocketAddr)>> {
-        async {
+        Box::pin(async {
             let (stream, from) = self.0.accept().await?;
-            let stream: Box<dyn Io> = Box::new(stream);
-            Ok((stream, from))
-        }
-        .boxed()
+            Ok((Box::new(stream) as Box<dyn Io>, from))
+        })
     }
 }
 
 thread_local! {
-    /// Simulated time that passed, in microseconds, where no host runs: between two steps, and while one is taken down.
-    static PASSED_US: AtomicU64 = const { AtomicU64::new(0) };
+    /// Turmoil's time as of its last step. It holds where no host runs: between two steps, and while a host is taken down.
+    pub(crate) static STEPPED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// Says how much simulated time has passed, from outside of all hosts.
-pub(super) fn has_passed(time: Duration) {
-    let us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-    PASSED_US.with(|passed| passed.store(us, Ordering::Relaxed));
-}
-
-/// Simulated time since the run began.
-pub(super) fn passed() -> Duration {
-    let outside = PASSED_US.with(|passed| Duration::from_micros(passed.load(Ordering::Relaxed)));
-    outside.max(turmoil::sim_elapsed().unwrap_or_default())
-}
-
-/// The clocks of every machine: right, and the same everywhere.
+/// The clock of every machine: right, and the same everywhere.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct SimClock;
+pub(crate) enum SimClock {
+    /// Tokio's time since this instant. Where that is paused, it moves only while every task waits.
+    Tokio(Instant),
+    /// The time of the turmoil simulation in this thread.
+    Turmoil,
+}
 
 impl Clock for SimClock {
     fn wall_millis(&self) -> u64 {
-        START_MS + u64::try_from(passed().as_millis()).unwrap_or(u64::MAX - START_MS)
+        START_MS + u64::try_from(self.monotonic().as_millis()).unwrap_or(u64::MAX - START_MS)
     }
 
     fn monotonic(&self) -> Duration {
-        passed()
+        match self {
+            Self::Tokio(start) => start.elapsed(),
+            Self::Turmoil => STEPPED.get().max(turmoil::sim_elapsed().unwrap_or_default()),
+        }
     }
 }
