@@ -1,5 +1,5 @@
-//! The attacker's own way in: TLS 1.3 and HTTP/2 with whatever key it has, and none of the manners of the cluster's clients. It
-//! believes whoever answers, shows what it likes, and says what it was told.
+//! The attacker's own client: TLS 1.3 and HTTP/2 without the checks of the cluster's clients. It accepts any server, presents any
+//! certificate, and reports how it was refused.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Attacks on consensus: whoever is let in there may lead the cluster, or end it.
+//! Attacks on Raft. Whoever is admitted there can lead the cluster, or stop it for good.
 
 use anyhow::Context as _;
 use bulkhead_identity::csr::public_key;

@@ -1,4 +1,4 @@
-//! What anybody on the network can do without a key.
+//! Attacks by anybody on the network, without a key.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! The cluster that is attacked, and what the attacker has of it.
+//! The cluster under attack, and the keys that the attacker has stolen from it.
 //!
-//! It has a past: its root was rotated twice, and one manager was made a standby, so that there are keys which opened everything
-//! once. One worker was switched off all the while.
+//! The cluster has a past, so that there are keys which were once valid: its root was rotated twice, and one manager was made a
+//! standby. One worker was switched off during the second rotation.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What another user of a node's host can do.
+//! Attacks by another user of a node's host.
 
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, symlink};
 use std::process::Stdio;

@@ -1,4 +1,4 @@
-//! A host that was a manager once waits for workers that were away meanwhile and know no better.
+//! An attack by a former manager's host, which poses as a manager to a worker that was switched off when it was demoted.
 
 use std::convert::Infallible;
 use std::future::ready;

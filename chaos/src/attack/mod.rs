@@ -1,9 +1,9 @@
-//! An attacker as a program: it plays every attack that once got through against a cluster of real programs, with the keys that
-//! it finds in their folders.
+//! Plays every attack that once got through against a cluster of real programs, with the keys that it finds in their folders.
 //!
-//! [`ROWS`] is the table of attacks, [`client`] the attacker's own way in, [`ground`] the cluster with what was taken from it.
-//! An attack got through where the cluster shows its effect. Where it did not, what refused it is held against what is meant to,
-//! since an attacker whose client is broken is refused by accident: before each attack the same call is made as somebody who may.
+//! [`ROWS`] is the table of attacks, [`client`] is the attacker's TLS client, and [`ground`] is the cluster with the keys that
+//! were stolen from it. An attack got through if the cluster shows its effect. Otherwise the refusal is compared with the one
+//! that the row expects, because an attacker with a broken client would be refused by accident. For the same reason, an attack
+//! first makes its call as somebody who is allowed to.
 
 mod client;
 mod consensus;

@@ -1,4 +1,4 @@
-//! What an operator is shown, and what an operator can see.
+//! Attacks that mislead an operator, and attacks by an operator.
 
 use std::process::Stdio;
 use std::time::Duration;

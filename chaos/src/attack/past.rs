@@ -1,4 +1,4 @@
-//! What those can still do who were taken out of the cluster, or are to be.
+//! Attacks by managers that were demoted, or are being demoted.
 
 use std::fs::{Permissions, set_permissions};
 use std::os::unix::fs::PermissionsExt as _;

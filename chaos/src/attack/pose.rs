@@ -1,4 +1,4 @@
-//! Whoever poses as a worker: joins with a ticket or has a copied key, and says what it likes.
+//! Lets the attacker pose as a worker: it joins with a ticket or uses a copied key, and sends any message in a session.
 
 use std::time::Duration;
 

@@ -25,7 +25,10 @@ pub(super) struct Speaker {
 impl Speaker {
     /// Speaks as the manager whose key file this is.
     pub(super) fn of(file: &KeyFile) -> anyhow::Result<Self> {
-        let part = file.manager.as_ref().context("this is no manager's key file")?;
+        let part = file
+            .manager
+            .as_ref()
+            .context("this is not a manager's key file")?;
         Ok(Self {
             shown: Stolen::of(&file.credentials),
             cluster: file.subject().cluster.to_wire(),

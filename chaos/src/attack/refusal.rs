@@ -1,4 +1,4 @@
-//! How the cluster says no.
+//! The ways in which the cluster refuses an attack.
 
 use std::fmt;
 use std::io;

@@ -1,4 +1,4 @@
-//! Every attack: what is done, with what, and what has to refuse it.
+//! The table of attacks: what each does, what the attacker has, and which refusal is expected.
 
 use bulkhead_proto::Code;
 use futures::FutureExt as _;

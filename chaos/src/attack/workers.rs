@@ -1,4 +1,4 @@
-//! What a worker's key, or its ticket, must not be good for.
+//! Attacks with a worker's key or ticket.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! Whether a history could have come from one register that did one operation after the other.
+//! Checks that a history is linearizable: that one register, doing one operation after the other, could have produced it.
 //!
-//! Two checkers that know nothing of each other: [`linearize`] searches an order by the times alone and trusts nothing that
-//! the store says; [`order`] takes the log indexes at their word and is fast however long the history is.
+//! There are two independent checkers. [`linearize`] searches for an order by the times alone, and trusts nothing that the store
+//! says. [`order`] trusts the log indexes, and is fast however long the history is.
 
 pub mod linearize;
 pub mod order;

@@ -9,7 +9,7 @@ use crate::sim::flood;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Flood {
-    /// For so long.
+    /// How many minutes the clients write.
     #[arg(long, value_name = "N", default_value_t = 1.0, value_parser = minutes)]
     minutes: f64,
     /// Entries between two snapshots of a member; managers make one after 5,000.

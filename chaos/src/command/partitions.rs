@@ -1,4 +1,4 @@
-//! `bulkhead-chaos partitions`: how soon a cluster serves again whose network is in parts, and how calm it stays.
+//! `bulkhead-chaos partitions`: measures how soon a partitioned cluster serves writes again, and how often its leader changes.
 
 use std::io::Write;
 use std::time::Duration;
@@ -11,10 +11,10 @@ use crate::sim::sweep::sweep;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Partitions {
-    /// Seeds for each shape.
+    /// How many seeds are run for each shape of partition.
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     seeds: u64,
-    /// Runs at once; the number of processors unless given.
+    /// How many seeds run at once. The default is the number of processors.
     #[arg(long, value_name = "N")]
     jobs: Option<usize>,
 }

@@ -1,5 +1,5 @@
-//! `bulkhead-chaos planted`: switches one bug on after the other, and looks for it with what has to find it: counted seeds of a
-//! simulation, an attack or a scenario on real programs, or the tests of the part that it is in.
+//! `bulkhead-chaos planted`: switches on one planted bug after the other, and checks that it is found: by seeds of a simulation,
+//! by an attack or a scenario on real programs, or by unit tests.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -15,10 +15,10 @@ use crate::sim::{Level, Plan};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Planted {
-    /// These bugs alone, by their names.
+    /// Looks only for the bugs with these names.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     bug: Vec<String>,
-    /// Seeds that may be tried for each.
+    /// How many seeds are tried at most for each bug.
     #[arg(long, value_name = "N", default_value_t = 2_000)]
     seeds: u64,
 }

@@ -1,4 +1,4 @@
-//! `bulkhead-chaos sim`: many seeds, or one again, of replicas or of whole programs.
+//! `bulkhead-chaos sim`: runs many seeds of a simulation, or replays one.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -21,7 +21,7 @@ const ENOUGH: usize = 10;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Sim {
-    /// What is simulated: core unless given, or wire where there are to be workers.
+    /// What is simulated. The default is core, or wire if --nodes asks for workers.
     #[arg(long, value_enum)]
     level: Option<Level>,
     /// How many seeds are run.
@@ -30,31 +30,31 @@ pub(super) struct Sim {
     /// The first seed.
     #[arg(long, value_name = "SEED", default_value_t = 0)]
     from: u64,
-    /// Runs at once; the number of processors unless given.
+    /// How many seeds run at once. The default is the number of processors.
     #[arg(long, value_name = "N")]
     jobs: Option<usize>,
     /// Runs this seed alone and prints what happens.
     #[arg(long, value_name = "SEED", conflicts_with_all = ["seeds", "from", "jobs"])]
     replay: Option<u64>,
-    /// With --replay: strikes that are left out, by number.
+    /// With --replay: leaves out the faults with these numbers.
     #[arg(long, value_name = "NUMBERS", value_delimiter = ',', requires = "replay")]
     without: Vec<u32>,
-    /// So many clients instead of those of the seed.
+    /// The number of clients, instead of the number that the seed gives.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100))]
     clients: Option<u64>,
-    /// With --replay: things go wrong for so long, in simulated milliseconds.
+    /// With --replay: how long faults are injected, in simulated milliseconds.
     #[arg(long, value_name = "MS", requires = "replay", value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
     trouble: Option<u64>,
-    /// With --replay: each message between replicas, too.
+    /// With --replay: also prints each message between replicas.
     #[arg(long, requires = "replay")]
     messages: bool,
-    /// Managers and workers, as 5+20, instead of those of the seed. Replicas alone have no workers.
+    /// The numbers of managers and workers, as in 5+20, instead of those that the seed gives. Level core has no workers.
     #[arg(long, value_name = "M+W", value_parser = nodes)]
     nodes: Option<(u8, u8)>,
-    /// With --replay: what the programs log, too, as in `info,bulkhead_manager=debug`.
+    /// With --replay: also prints the logs of the programs, with a filter such as `info,bulkhead_manager=debug`.
     #[arg(long, value_name = "FILTER", requires = "replay")]
     log: Option<String>,
-    /// The folder of the report.
+    /// The folder that the report is written to.
     #[arg(long, value_name = "FOLDER", default_value = "chaos-report")]
     report: PathBuf,
 }

@@ -1,4 +1,4 @@
-//! What clients do meanwhile: write, write conditionally, read; and note what each was told.
+//! The clients of the core simulation. They write, write conditionally and read, and record each answer in the history.
 
 use std::pin::pin;
 use std::sync::Arc;

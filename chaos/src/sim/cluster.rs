@@ -117,7 +117,7 @@ impl Cluster {
 
     async fn make_voters(&self, first: &Replica) -> Result<(), String> {
         let initialised = first.initialise(member(1)).await;
-        initialised.map_err(|error| format!("no cluster: {error}"))?;
+        initialised.map_err(|error| format!("the cluster cannot be initialised: {error}"))?;
         let desired = BTreeSet::from_iter(self.ids());
         let late = Instant::now() + Duration::from_secs(30);
         while first.members().voters != desired {
@@ -126,7 +126,8 @@ impl Cluster {
             }
             for id in 2..=self.record.plan.members {
                 if let Err(error) = first.add_learner(id, member(id)).await {
-                    self.record.note(format_args!("m{id} is no learner yet: {error}"));
+                    self.record
+                        .note(format_args!("m{id} is not a learner yet: {error}"));
                     sleep(Duration::from_millis(50)).await;
                 }
             }

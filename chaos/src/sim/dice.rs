@@ -1,4 +1,4 @@
-//! Random numbers of one part of a run. Each part has its own, so that one more roll in one moves no other.
+//! Seeded random numbers. Each part of a run has its own sequence, so that an extra draw in one part changes no other part.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

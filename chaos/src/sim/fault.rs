@@ -1,5 +1,5 @@
-//! What goes wrong in simulations: [`KINDS`] has an entry for each kind of fault, and [`Strike::draw`] draws from it in a seeded order. How
-//! a fault is done is for the two nemeses to know: of replicas ([`super::nemesis`]), and of whole programs ([`crate::wire`]).
+//! The faults of simulations. [`KINDS`] has an entry for each kind, and [`Strike::draw`] draws the next one by the seed.
+//! [`super::nemesis`] injects it into replicas, and [`crate::wire`] into whole programs.
 
 use std::iter::repeat_n;
 

@@ -1,7 +1,7 @@
-//! A cluster in this process that writes as fast as the processors let it, on real time: whoever has work never waits.
+//! A load test: three replicas in this process, on real time, are written to as fast as the processors allow.
 //!
-//! It is made for what a paused clock cannot show: consensus, apply, snapshots and purges that compete for processors for
-//! minutes. openraft#2116 (a purge that overtakes what is still to be applied) was found so.
+//! It shows what a paused clock cannot: how consensus, apply, snapshots and purges compete for processors over minutes. It found
+//! openraft#2116, in which a purge overtakes entries that are still to be applied.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

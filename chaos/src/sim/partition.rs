@@ -1,4 +1,4 @@
-//! A network that falls into parts while clients write: when the next write is acknowledged, and who leads how often.
+//! Partitions the network while clients write, and measures the time to the next acknowledged write and the changes of leader.
 
 use std::sync::Arc;
 use std::time::Duration;

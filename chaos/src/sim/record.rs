@@ -1,7 +1,7 @@
-//! What happened in a simulated run, and what must never happen.
+//! Records what happens in a simulated run, and checks it against the rules.
 //!
-//! Every event goes into a digest, so that two runs of one seed can be compared, and into lines for whoever reads a
-//! failure, and some of it into events for the picture.
+//! Each note goes into a digest, by which two runs of one seed are compared, and into a log for whoever investigates a failure.
+//! Events are kept for the report's timeline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Shapes of networks that are in parts: who does not hear whom. Pure.
+//! The shapes of network partitions, as pure functions that say which links are cut.
 
 use super::dice::Dice;
 

@@ -1,4 +1,4 @@
-//! Clients that watch: they follow the changes, at one manager or another, and list only where they are told to.
+//! Clients that watch. They follow the changes at one replica or another, and list all objects again only when told to.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! The world that the programs of a run live in: turmoil's network and time, seeded random bytes, and local sockets in
-//! memory.
+//! What simulated programs get in place of the operating system: turmoil's network, a simulated clock, seeded random bytes and
+//! keys, and local sockets in memory.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

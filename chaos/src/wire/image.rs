@@ -1,4 +1,4 @@
-//! The one image of a run: as small as an image may be.
+//! Builds the one image that a run uses, which is as small as an image can be.
 
 use bulkhead_proto::Digest;
 use serde_json::{Value, json};

@@ -1,4 +1,5 @@
-//! What managers commit, against rules that hold in each state: looked at by plain means, which know nothing of how it was decided.
+//! Checks each state that the managers commit against the rules. The checks share no code with the scheduler that made the
+//! decisions.
 
 use bulkhead_identity::Certificate;
 use bulkhead_manager::ca::trust;

@@ -1,4 +1,4 @@
-//! Machines: what each keeps while its program ends and starts again, and how it runs that program.
+//! The machines of a run: how each runs its program, and what it keeps when that program ends and starts again.
 
 use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};

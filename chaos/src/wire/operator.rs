@@ -1,6 +1,6 @@
-//! The operator: makes the cluster, uses it while things go wrong, and asks of it what it must give once all is well.
+//! The simulated operator. It creates the cluster, uses it while faults are injected, and checks that it recovers afterwards.
 //!
-//! Everything goes over the real API, as an operator with a certificate; only `init` goes over a local socket.
+//! Every call goes over the real API with an operator's certificate, except `init`, which goes over the local socket.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

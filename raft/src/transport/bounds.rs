@@ -1,12 +1,13 @@
-//! What a member may say. Consensus takes over the numbers of a message as they are, and stores them; so they are looked at here first.
+//! Plausibility checks on Raft messages. Consensus adopts and stores the numbers of a message as they are, so they are checked
+//! here first.
 //!
-//! A term may be no higher than elections can have brought it, and an index no higher than writes can have: both follow from
-//! the time that has passed, and from nothing that a message or a store says. So all members draw the same line, which no
-//! number of messages moves; who was away for long, or is new and empty, needs to know nothing to draw it. Measured from the term
-//! that a member has itself, a second step would take it to where nobody else follows.
+//! A term may be no higher than elections can have raised it, and an index no higher than writes can have. Both limits follow
+//! from the wall clock alone, not from any message or store. So all members have the same limits, no number of messages moves
+//! them, and a member that is new or was away for long knows them too. A limit relative to a member's own term would not do: two
+//! steps would take that member to a term that nobody else accepts.
 //!
-//! A listed member that is hostile can still disturb elections, up to the line again and again, for as long as it is listed.
-//! The line moves faster than elections do, so there is always a next term: once the member is removed, the others elect.
+//! A hostile member can still disturb elections, with terms up to the limit, for as long as it is listed. The limit rises faster
+//! than elections raise the term, so there is always a next term: once that member is removed, the others elect a leader.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -37,7 +38,7 @@ const COMPLAINTS: usize = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     /// No election can have brought this about.
-    #[error("it names term {term}, and elections cannot have come further than term {most}")]
+    #[error("the message names term {term}, but elections cannot have come further than term {most}")]
     Term {
         /// What it says.
         term: u64,
@@ -45,7 +46,7 @@ pub enum Refused {
         most: u64,
     },
     /// No writes can have brought this about.
-    #[error("it names entry {index}, and writes cannot have come further than entry {most}")]
+    #[error("the message names entry {index}, but the log cannot have come further than entry {most}")]
     Entry {
         /// What it says.
         index: u64,
@@ -56,13 +57,13 @@ pub enum Refused {
     #[error("the message names another leader than its sender")]
     OtherLeader,
     /// What no leader's log and no candidate's can be like; or an answer to something else than what was asked.
-    #[error("what it says of terms and entries contradicts itself, or what it was asked")]
+    #[error("the terms and entries of the message contradict each other, or the request that it answers")]
     Contradiction,
     /// Not hostile: a leader may go on with entries that it purged meanwhile.
     #[error("the entries of an append do not follow each other: some were purged meanwhile")]
     Gap,
     /// Not hostile either: the member may have believed one that said it leads the same term.
-    #[error("it follows another leader of the same term")]
+    #[error("the member follows another leader of the same term")]
     Rival,
 }
 
@@ -205,7 +206,7 @@ impl Complaints {
                 target: "audit",
                 member,
                 error = %refused,
-                "a manager said what no manager says, and was not heard; if its program is in order, its host is not: remove the node"
+                "refused a Raft message that no honest manager sends; unless that manager's program is faulty, its host is compromised: remove the node"
             );
         }
         refused

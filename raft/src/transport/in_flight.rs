@@ -1,14 +1,15 @@
-//! Pipelined appends of one stream: when an answer is overdue, and which answers say what consensus takes them for.
+//! Tracks the pipelined appends of one stream: when an answer is overdue, and which answers may be passed to consensus.
 //!
-//! openraft 0.10.0-alpha.37 remembers when it sent each append, and takes an answer for that to all of them up to the index that it
-//! names. An append without entries names the index of the one before it: the answer to that one, late since this process stood
-//! still, would confirm that the follower still follows at a time when it was not asked. A leader that was deposed meanwhile
-//! would answer reads. So an answer is held back while an append that it would be taken for is on its way, whose own answer says
-//! the same; and no append is taken from consensus between an answer and what consensus makes of it.
+//! openraft 0.10.0-alpha.37 remembers when it sent each append, and takes an answer as the answer to all appends up to the index
+//! that it names. An append without entries names the same index as the append before it. If this process was paused, the late
+//! answer to the earlier append would seem to confirm that the follower still followed when the later one was sent, and a leader
+//! that was deposed meanwhile would answer reads. So an answer is held back while a later append with the same index is
+//! unanswered, and no append is taken from consensus until it has processed the last answer.
 //!
-//! Nor does it expect two answers that no honest member gives, and would send nothing more to the one that does: that it lacks an
-//! entry which it acknowledged before, and a refusal for a later vote that is none. Both are refused here. What members acknowledged
-//! is remembered over their streams: they flush before they do, and whoever loses its store is another member.
+//! There are two answers that no honest member gives, and after which openraft would send that member nothing more: that it lacks
+//! an entry which it acknowledged before, and a refusal that names a higher vote which is not higher. Both are refused here.
+//! Acknowledgements are remembered across streams, because members flush before they acknowledge, and a member that loses its
+//! store comes back under another id.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,4 +1,4 @@
-//! What members ask and answer each other, as messages. The transport bounds their bytes.
+//! Converts openraft's requests and answers to protobuf messages and back. The transport limits their size.
 
 use bulkhead_proto::wire::{AppendEntries, Appended, Ballot};
 use openraft::raft::{

@@ -1,7 +1,8 @@
-//! Consensus over gRPC: what the other members are asked ([`Network`]) and answered ([`RaftService`]).
+//! The Raft transport. [`Network`] sends this member's requests over a [`Carrier`], which is gRPC outside of simulations, and
+//! [`RaftService`] answers the requests of the other members.
 //!
-//! Each message names cluster, epoch, sender and receiver; the receiver refuses what is not its own, and a sender that
-//! the caller's certificate does not speak for. What is inside must be something that such a member can say ([`Bounds`]).
+//! Each message names its cluster, epoch, sender and receiver. The receiver refuses a message that is meant for somebody else, or
+//! whose sender the caller's certificate does not stand for. The terms and indexes inside must be plausible ([`Bounds`]).
 
 mod bounds;
 mod in_flight;

@@ -1,4 +1,4 @@
-//! What this member asks of the others. Every call has a deadline.
+//! The calling side of the Raft transport. Every call has a deadline.
 
 use std::future::Future;
 use std::pin::pin;

@@ -1,4 +1,4 @@
-//! What other members ask of this one.
+//! The answering side of the Raft transport. It checks each message before consensus sees it.
 
 use std::future::ready;
 use std::sync::{Arc, OnceLock};
@@ -189,7 +189,7 @@ impl RaftService {
             bytes += chunk.payload.len();
             if bytes > SNAPSHOT_BYTES {
                 return Err(Status::resource_exhausted(
-                    "the snapshot is larger than any state",
+                    "the snapshot is larger than a state may be",
                 ));
             }
             decoder.push(&chunk.payload).map_err(refused)?;
@@ -199,7 +199,9 @@ impl RaftService {
             snapshot: decoder.finish().map_err(refused)?,
         };
         if snapshot.meta.last_log_id.map(|id| id.index) != Some(snapshot.snapshot.index()) {
-            return Err(Status::invalid_argument("the snapshot's head and state differ"));
+            return Err(Status::invalid_argument(
+                "the snapshot's head names another index than its state has",
+            ));
         }
         let installed = self.raft.install_full_snapshot(vote, snapshot).await;
         let vote = from_vote(&installed.map_err(stopped)?.vote);

@@ -1,4 +1,4 @@
-//! Votes as consensus is handed them, over whichever network.
+//! Adjusts vote requests and answers before consensus sees them.
 
 use openraft::raft::{VoteRequest, VoteResponse};
 

@@ -1,13 +1,13 @@
-//! What members remember of each other's stores, so that one whose store was put back from a copy finds out before it votes
-//! or acknowledges again.
+//! Detects that this member's store was put back from a copy, before the member votes or acknowledges again. For that, members
+//! remember how far each other's stores have come.
 //!
-//! Every message tells what of its sender's store is durable, what others had said to the sender of theirs, and what the sender ever
-//! heard of the receiver's. A member that is told that it had voted in a later term, or held a later entry, than its store knows of
-//! was rolled back: it takes no further message. What nobody who is there remembers cannot be found out; the leader spreads what it
-//! knows, so one that was in contact with it suffices.
+//! Every message carries marks: how far the sender's store is durable, what other members told the sender of their stores, and
+//! what the sender has ever heard of the receiver's store. A member that is shown a later vote or entry of its own than its store
+//! holds was rolled back, and takes no further message. This needs one reachable member that remembers. The leader spreads its
+//! marks, so any member that was in contact with it is enough.
 //!
-//! Whoever repeats it, it counts only if the member said it itself: it signs what it says of its store ([`MarkKey`]). And what each
-//! member says is kept apart, so that one that invents something takes no other's word away.
+//! A member signs the marks of its own store ([`MarkKey`]), and believes only marks with its own signature, whoever repeats them.
+//! Marks are kept apart by who reported them, so that a member that invents marks cannot displace those of the others.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,7 +30,7 @@ const FILE_BYTES: usize = 80 << 10;
 /// This member's store is older than what another member remembers of it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the store was put back from a copy: member {by} remembers a vote in term {} and entry {} of term {}, and the store goes to \
+    "the store was put back from a copy: member {by} remembers a vote in term {} and entry {} of term {}, but the store only has \
      term {} and entry {} of term {}",
     known.vote_term, known.last_index, known.last_term, own.vote_term, own.last_index, own.last_term
 )]
@@ -347,7 +347,9 @@ fn read(file: &dyn File) -> io::Result<BTreeMap<u64, Said>> {
         read => read?,
     }
     let Some(witnessed) = decode(&bytes) else {
-        tracing::warn!("what was remembered of the other managers' stores is damaged; it is begun anew");
+        tracing::warn!(
+            "the file that records how far the other managers' stores have come is damaged; starting with an empty one"
+        );
         return Ok(BTreeMap::new());
     };
     let of_one = |marks: Vec<StoreMark>| marks.into_iter().map(|mark| (mark.member, mark)).collect();
