@@ -7,7 +7,7 @@ use bulkhead_launcher::message::{DISK_FULL, is_full};
 use bulkhead_proto::{Digest, limits};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -19,6 +19,14 @@ fn of_disk(error: io::Error) -> io::Error {
     match is_full(&error) {
         true => io::Error::new(error.kind(), DISK_FULL),
         false => io::Error::new(error.kind(), format!("the blob store's disk: {error}")),
+    }
+}
+
+/// A removal of something that is not there has succeeded.
+fn unless_absent(removed: io::Result<()>) -> io::Result<()> {
+    match removed {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
     }
 }
 
@@ -38,10 +46,7 @@ impl BlobStore {
             ingest: folder.join("ingest"),
             capacity,
         };
-        match fs::remove_dir_all(&store.ingest) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            Ok(()) | Err(_) => {}
-        }
+        unless_absent(fs::remove_dir_all(&store.ingest))?;
         fs::create_dir_all(&store.blobs)?;
         fs::create_dir_all(&store.ingest)?;
         fs::write(folder.join("oci-layout"), LAYOUT)?;
@@ -53,11 +58,7 @@ impl BlobStore {
         let mut found = BTreeMap::new();
         for entry in fs::read_dir(&self.blobs)? {
             let entry = entry?;
-            let digest = entry
-                .file_name()
-                .to_str()
-                .and_then(|name| format!("sha256:{name}").parse().ok());
-            if let Some(digest) = digest {
+            if let Ok(digest) = format!("sha256:{}", entry.file_name().display()).parse() {
                 found.insert(digest, entry.metadata()?.len());
             }
         }
@@ -86,12 +87,7 @@ impl BlobStore {
         }
         let temporary = self.ingest.join(digest.hex());
         // Whoever received it before has lost it: one blob is fetched once at a time.
-        let file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(&temporary)
-            .map_err(of_disk)?;
+        let file = File::create(&temporary).map_err(of_disk)?;
         Ok(Ingest {
             file,
             temporary,
@@ -105,10 +101,7 @@ impl BlobStore {
 
     /// Deletes a blob, also one that is not there.
     pub fn remove(&self, digest: Digest) -> io::Result<()> {
-        match fs::remove_file(self.path(digest)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            Ok(()) | Err(_) => Ok(()),
-        }
+        unless_absent(fs::remove_file(self.path(digest)))
     }
 
     fn path(&self, digest: Digest) -> PathBuf {
@@ -153,10 +146,8 @@ impl Ingest {
         }
         let got = Digest::from_bytes(self.hash.clone().finalize().into());
         if got != self.digest {
-            let why = format!(
-                "the content that came for the blob {} has the digest {got}",
-                self.digest
-            );
+            let digest = self.digest;
+            let why = format!("the content that came for the blob {digest} has the digest {got}");
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         self.file.sync_all().map_err(of_disk)?;
@@ -201,12 +192,11 @@ impl Unused {
             self.0.entry(*digest).or_insert(now_ms);
         }
         let grace = i64::try_from(limits::BLOB_GRACE.as_millis()).unwrap_or(i64::MAX);
-        let old = |since: i64| now_ms.saturating_sub(since) >= grace;
-        self.0
+        let old = self
+            .0
             .iter()
-            .filter(|(_, since)| old(**since))
-            .map(|(digest, _)| *digest)
-            .collect()
+            .filter(|(_, since)| now_ms.saturating_sub(**since) >= grace);
+        old.map(|(digest, _)| *digest).collect()
     }
 }
 

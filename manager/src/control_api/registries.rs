@@ -3,7 +3,7 @@
 
 use bulkhead_proto::wire::{Cluster, Registry, Secret, SetRegistryRequest};
 use bulkhead_proto::{Code, limits};
-use bulkhead_raft::state::{Key, State};
+use bulkhead_raft::state::State;
 use tonic::Status;
 use zeroize::Zeroizing;
 
@@ -18,20 +18,16 @@ use crate::registry::remote::{Login, Reference, Remote, RemoteError};
 pub(super) fn asked(request: &SetRegistryRequest, password: &[u8]) -> Result<Remote, Status> {
     // What an image of it would be called.
     let named = format!("{}/x", request.name).parse::<Reference>();
-    if named.is_err() || named.is_ok_and(|it| it.registry != request.name) {
-        return Err(check::invalid(
-            "name",
-            "a registry is HOST or HOST:PORT, as it begins the names of its images",
-        ));
+    if !named.is_ok_and(|it| it.registry == request.name) {
+        let why = "a registry is HOST or HOST:PORT, as it begins the names of its images";
+        return Err(check::invalid("name", why));
     }
     if request.username.len() > limits::LABEL_CHARS || request.username.contains([':', '\0']) {
         return Err(check::invalid("username", "it is too long, or has a colon"));
     }
     if password.len() > limits::SECRET_BYTES || password.is_empty() != request.username.is_empty() {
-        return Err(check::invalid(
-            "password",
-            "a user needs a password, and a password needs a user",
-        ));
+        let why = "a user needs a password, and a password needs a user";
+        return Err(check::invalid("password", why));
     }
     let login = (!request.username.is_empty()).then(|| Login {
         username: request.username.clone(),
@@ -53,10 +49,7 @@ pub(super) fn set(
     if let Some(made) = old.filter(|it| it.was_made_by(&request.request_id)) {
         return Ok(Plan::done(made));
     }
-    let id = match old {
-        Some(old) => new_id(&old.id)?,
-        None => new_id(&request.registry_id)?,
-    };
+    let id = new_id(old.map_or(&request.registry_id, |old| &old.id))?;
     let mut plan = Plan::about(&id);
     let mut secret_id = Vec::new();
     if !password.is_empty() {
@@ -95,23 +88,15 @@ pub(super) fn remote(
     cluster: &Cluster,
     ring: &KeyRing,
 ) -> Result<Remote, Status> {
-    let known = state.named::<Registry>(registry);
-    let known = known.cloned().unwrap_or_default();
-    let login = match state.by_id::<Secret>(&known.secret_id) {
-        None => None,
-        Some(secret) => {
-            let place = Key::parse(Secret::KIND, &secret.id);
-            let sealed = place.zip(secret.value.as_ref());
-            let opened = sealed
-                .map(|(place, sealed)| ring.open(cluster, place, sealed))
-                .transpose();
-            let opened = opened.map_err(|error| internal("cannot open secrets", &error))?;
-            opened.map(|password| Login {
-                username: known.username.clone(),
-                password,
-            })
-        }
-    };
+    let known = state.named::<Registry>(registry).cloned().unwrap_or_default();
+    let secret = state.by_id::<Secret>(&known.secret_id);
+    let sealed = secret.and_then(|it| it.key().zip(it.value.as_ref()));
+    let opened = sealed
+        .map(|(key, sealed)| ring.open(cluster, key, sealed))
+        .transpose();
+    let password = opened.map_err(|error| internal("cannot open secrets", &error))?;
+    let username = known.username;
+    let login = password.map(|password| Login { username, password });
     Remote::new(registry, &known.ca, known.plain_http, login)
         .map_err(|error| internal("holds a malformed certificate", &error))
 }
@@ -121,32 +106,21 @@ pub(super) fn refused(registry: &str, error: &RemoteError) -> Status {
     // The first cause says it; what is below repeats it.
     let cause = std::error::Error::source(error).map_or_else(String::new, |it| format!(": {it}"));
     let message = format!("registry {registry}: {error}{cause}");
-    let (code, grpc, hint) = match error {
-        RemoteError::Login => (
-            Code::RegistryLogin,
-            tonic::Code::PermissionDenied,
-            format!("`bulkhead registry login {registry} -u USER`; where the login is right, check the image's name"),
-        ),
-        RemoteError::NotFound => (
-            Code::RegistryFails,
-            tonic::Code::NotFound,
-            format!("check the name and the tag; a private image needs `bulkhead registry login {registry} -u USER`"),
-        ),
-        RemoteError::Dial(bulkhead_identity::DialError::Tls { .. }) => (
-            Code::RegistryFails,
-            tonic::Code::FailedPrecondition,
-            format!("a registry with a certificate of your own: `bulkhead registry login {registry} --ca FILE`; one without any: --plain-http"),
-        ),
-        RemoteError::Limited(_) => (
-            Code::RegistryFails,
-            tonic::Code::ResourceExhausted,
-            "wait as long, or log in: registries give more to users that they know".to_owned(),
-        ),
-        _ => (
-            Code::RegistryFails,
-            tonic::Code::FailedPrecondition,
-            "the managers speak with registries: check their way out, or load an archive with `bulkhead image load`".to_owned(),
-        ),
+    let login = format!("bulkhead registry login {registry}");
+    let hint = match error {
+        RemoteError::Login => format!("`{login} -u USER`; where the login is right, check the image's name"),
+        RemoteError::NotFound => format!("check the name and the tag; a private image needs `{login} -u USER`"),
+        RemoteError::Dial(bulkhead_identity::DialError::Tls { .. }) => {
+            format!("a registry with a certificate of your own: `{login} --ca FILE`; one without any: --plain-http")
+        }
+        RemoteError::Limited(_) => "wait as long, or log in: registries give more to users that they know".into(),
+        _ => "the managers speak with registries: check their way out, or load an archive with `bulkhead image load`".into(),
+    };
+    let (code, grpc) = match error {
+        RemoteError::Login => (Code::RegistryLogin, tonic::Code::PermissionDenied),
+        RemoteError::NotFound => (Code::RegistryFails, tonic::Code::NotFound),
+        RemoteError::Limited(_) => (Code::RegistryFails, tonic::Code::ResourceExhausted),
+        _ => (Code::RegistryFails, tonic::Code::FailedPrecondition),
     };
     refuse(code, grpc, message, hint)
 }
@@ -173,7 +147,7 @@ mod tests {
             "r.example/path",
             "r.example:x",
         ] {
-            let refusal = asked(&request(bad, ""), b"").expect_err(bad);
+            let refusal = asked(&request(bad, ""), b"").err().expect(bad);
             is_refused(&refusal, Code::BadField, "HOST:PORT", "");
         }
         assert!(asked(&request("r.example", "me"), b"").is_err());

@@ -10,7 +10,7 @@ use bulkhead_proto::{Digest, limits};
 use bulkhead_raft::state::State;
 use tokio_util::sync::CancellationToken;
 
-use super::{Registry, blocking};
+use super::{Registry, blobs, blocking};
 use crate::context::Context;
 use crate::looks::Looks;
 use crate::refusal::chain;
@@ -20,13 +20,8 @@ const PERIOD: Duration = Duration::from_secs(300);
 
 /// The blobs that the images of this state are made of.
 pub(super) fn referenced(state: &State) -> BTreeSet<Digest> {
-    let digests = state.all::<Image>().flat_map(|image| {
-        let layers = image.layers.iter().map(|layer| &layer.digest);
-        layers.chain([&image.manifest_digest, &image.config_digest])
-    });
-    digests
-        .filter_map(|it| Some(Digest::from_bytes(it[..].try_into().ok()?)))
-        .collect()
+    let digests = state.all::<Image>().flat_map(|image| blobs(image).into_keys());
+    digests.collect()
 }
 
 /// Removes unreferenced blobs until it is stopped. Not while the replica is not fresh: an image that it has not heard of yet would

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::wire::{HealthCheck, ImageConfig, ImageLayer};
+use bulkhead_proto::wire::{HealthCheck, Image, ImageConfig, ImageLayer};
 use bulkhead_proto::{Digest, limits, signal};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -45,12 +45,12 @@ pub enum ImageError {
     #[error(transparent)]
     Blob(#[from] BlobError),
     /// Two descriptors, or a descriptor and the blob, give one content two sizes.
-    #[error("{digest} is said to have {said} bytes and has {found}")]
+    #[error("{digest} is said to have {size} bytes and has {found}")]
     Size {
         /// The blob.
         digest: Digest,
         /// By its descriptor.
-        said: u64,
+        size: u64,
         /// In truth, or by another descriptor.
         found: u64,
     },
@@ -101,13 +101,13 @@ struct ManifestFile {
 pub(super) fn media_type(manifest: &[u8]) -> String {
     let file = serde_json::from_slice::<ManifestFile>(manifest).ok();
     let said = file.and_then(|it| it.media_type);
-    said.unwrap_or_else(|| "application/vnd.oci.image.manifest.v1+json".to_owned())
+    said.unwrap_or_else(|| MANIFESTS[0].to_owned())
 }
 
 #[derive(Deserialize)]
 struct ConfigFile {
-    architecture: String,
-    os: String,
+    #[serde(flatten)]
+    platform: Platform,
     config: Option<Execution>,
     rootfs: RootFs,
 }
@@ -146,103 +146,106 @@ struct RootFs {
     diff_ids: Vec<String>,
 }
 
-/// A checked manifest.
-pub(super) struct Manifest {
-    pub(super) config: Digest,
-    pub(super) config_size: u64,
-    layers: Vec<(Digest, u64, String)>,
+#[derive(Deserialize)]
+struct Platform {
+    os: String,
+    architecture: String,
+}
+
+impl Platform {
+    fn fits(&self) -> bool {
+        self.os == "linux" && self.architecture == ARCHITECTURE
+    }
+}
+
+fn for_others<'a>(platforms: impl IntoIterator<Item = &'a Platform>) -> ImageError {
+    let name = |it: &Platform| format!("{}/{}", short(&it.os), short(&it.architecture));
+    let names = Vec::from_iter(platforms.into_iter().map(name)).join(", ");
+    unsupported(format!(
+        "it is for {names}, this cluster runs linux/{ARCHITECTURE}"
+    ))
+}
+
+/// Refuses a document that is too large to be read.
+pub(super) fn check_size(what: &'static str, size: u64) -> Result<(), ImageError> {
+    match size > limits::MANIFEST_BYTES as u64 {
+        true => Err(ImageError::TooLarge { what, size }),
+        false => Ok(()),
+    }
+}
+
+fn malformed(what: &'static str, error: impl ToString) -> ImageError {
+    let reason = error.to_string();
+    ImageError::Malformed { what, reason }
 }
 
 fn read<T: serde::de::DeserializeOwned>(what: &'static str, content: &[u8]) -> Result<T, ImageError> {
-    if content.len() > limits::MANIFEST_BYTES {
-        return Err(ImageError::TooLarge {
-            what,
-            size: content.len() as u64,
-        });
-    }
-    serde_json::from_slice(content).map_err(|error| ImageError::Malformed {
-        what,
-        reason: error.to_string(),
-    })
+    check_size(what, content.len() as u64)?;
+    serde_json::from_slice(content).map_err(|error| malformed(what, error))
 }
 
 fn digest(what: &'static str, text: &str) -> Result<Digest, ImageError> {
-    text.parse().map_err(
-        |error: bulkhead_proto::ids::ParseDigestError| ImageError::Malformed {
-            what,
-            reason: error.to_string(),
-        },
-    )
+    text.parse().map_err(|error| malformed(what, error))
 }
 
-impl Manifest {
-    pub(super) fn parse(content: &[u8]) -> Result<Self, ImageError> {
-        let file: ManifestFile = read("manifest", content)?;
-        if file.schema_version != 2 || file.media_type.is_some_and(|kind| !MANIFESTS.contains(&&*kind)) {
-            return Err(unsupported("its manifest is not of the OCI kind, version 2"));
-        }
-        if !CONFIGS.contains(&&*file.config.media_type) {
-            return Err(unsupported(format!(
-                "its config is a '{}'",
-                short(&file.config.media_type)
-            )));
-        }
-        if file.config.size > limits::MANIFEST_BYTES as u64 {
-            return Err(ImageError::TooLarge {
-                what: "config",
-                size: file.config.size,
-            });
-        }
-        if file.layers.is_empty() || file.layers.len() > limits::IMAGE_LAYERS {
-            return Err(unsupported(format!(
-                "it has {} layers; from 1 to {} are possible",
-                file.layers.len(),
-                limits::IMAGE_LAYERS
-            )));
-        }
-        let config = digest("manifest", &file.config.digest)?;
-        let mut sizes = BTreeMap::from([(config, file.config.size)]);
-        let mut layers = Vec::new();
-        for layer in file.layers {
-            if !LAYERS.contains(&layer.media_type.as_str()) {
-                return Err(unsupported(format!(
-                    "a layer is a '{}'; layers are tar, tar+gzip or tar+zstd",
-                    short(&layer.media_type)
-                )));
-            }
-            let digest = digest("manifest", &layer.digest)?;
-            if layer.size > limits::BLOB_BYTES {
-                return Err(BlobError::TooLarge {
-                    digest,
-                    size: layer.size,
-                }
-                .into());
-            }
-            let found = *sizes.entry(digest).or_insert(layer.size);
-            if found != layer.size {
-                return Err(ImageError::Size {
-                    digest,
-                    said: layer.size,
-                    found,
-                });
-            }
-            layers.push((digest, layer.size, layer.media_type));
-        }
-        Ok(Self {
-            config,
-            config_size: file.config.size,
-            layers,
-        })
+/// Checks a manifest. Returns the digest of the config, and the image as far as the manifest describes it.
+pub(super) fn parse(manifest: Digest, content: &[u8]) -> Result<(Digest, Image), ImageError> {
+    let file: ManifestFile = read("manifest", content)?;
+    if file.schema_version != 2 || file.media_type.is_some_and(|kind| !MANIFESTS.contains(&&*kind)) {
+        return Err(unsupported("its manifest is not of the OCI kind, version 2"));
     }
+    if !CONFIGS.contains(&&*file.config.media_type) {
+        let kind = short(&file.config.media_type);
+        return Err(unsupported(format!("its config is a '{kind}'")));
+    }
+    check_size("config", file.config.size)?;
+    let (count, most) = (file.layers.len(), limits::IMAGE_LAYERS);
+    if !(1..=most).contains(&count) {
+        let reason = format!("it has {count} layers; from 1 to {most} are possible");
+        return Err(unsupported(reason));
+    }
+    let config = digest("manifest", &file.config.digest)?;
+    let mut sizes = BTreeMap::from([(config, file.config.size)]);
+    let mut layers = Vec::new();
+    for layer in file.layers {
+        if !LAYERS.contains(&layer.media_type.as_str()) {
+            let kind = short(&layer.media_type);
+            let reason = format!("a layer is a '{kind}'; layers are tar, tar+gzip or tar+zstd");
+            return Err(unsupported(reason));
+        }
+        let (digest, size) = (digest("manifest", &layer.digest)?, layer.size);
+        if size > limits::BLOB_BYTES {
+            return Err(BlobError::TooLarge { digest, size }.into());
+        }
+        let found = *sizes.entry(digest).or_insert(size);
+        if found != size {
+            return Err(ImageError::Size { digest, size, found });
+        }
+        layers.push(ImageLayer {
+            digest: digest.as_bytes().to_vec(),
+            size,
+            media_type: layer.media_type,
+            diff_id: Vec::new(), // the config has it
+        });
+    }
+    let image = Image {
+        manifest_digest: manifest.as_bytes().to_vec(),
+        manifest_size: content.len() as u64,
+        config_digest: config.as_bytes().to_vec(),
+        config_size: file.config.size,
+        layers,
+        ..Image::default()
+    };
+    Ok((config, image))
 }
 
-impl Manifest {
-    /// Config and layers, each once, with its size.
-    pub(super) fn blobs(&self) -> Vec<(Digest, u64)> {
-        let layers = self.layers.iter().map(|(digest, size, _)| (*digest, *size));
-        let blobs: BTreeMap<Digest, u64> = layers.chain([(self.config, self.config_size)]).collect();
-        blobs.into_iter().collect()
-    }
+/// The blobs of an image with their sizes: layers, config and manifest.
+pub fn blobs(image: &Image) -> BTreeMap<Digest, u64> {
+    let layers = image.layers.iter().map(|layer| (&layer.digest, layer.size));
+    let config = (&image.config_digest, image.config_size);
+    let all = layers.chain([config, (&image.manifest_digest, image.manifest_size)]);
+    all.filter_map(|(digest, size)| Some((Digest::from_bytes(digest[..].try_into().ok()?), size)))
+        .collect()
 }
 
 /// Of an index of images for several platforms, the manifest of the one that this cluster runs; nothing where the document is a manifest
@@ -257,30 +260,18 @@ pub(super) fn of_this_platform(content: &[u8]) -> Result<Option<Digest>, ImageEr
         digest: String,
         platform: Option<Platform>,
     }
-    #[derive(Deserialize)]
-    struct Platform {
-        os: String,
-        architecture: String,
-    }
     let index: Index = read("index", content)?;
     let Some(manifests) = index.manifests else {
         return Ok(None);
     };
     let fits = |it: &&Entry| match &it.platform {
-        Some(it) => it.os == "linux" && it.architecture == ARCHITECTURE,
+        Some(platform) => platform.fits(),
         None => manifests.len() == 1,
     };
-    let Some(found) = manifests.iter().find(fits) else {
-        let known = manifests.iter().filter_map(|it| it.platform.as_ref());
-        let known: Vec<String> = known
-            .map(|it| format!("{}/{}", short(&it.os), short(&it.architecture)))
-            .collect();
-        return Err(unsupported(format!(
-            "it is for {}, this cluster runs linux/{ARCHITECTURE}",
-            known.join(", ")
-        )));
-    };
-    digest("index", &found.digest).map(Some)
+    match manifests.iter().find(fits) {
+        Some(found) => digest("index", &found.digest).map(Some),
+        None => Err(for_others(manifests.iter().flat_map(|it| &it.platform))),
+    }
 }
 
 /// A text from an image in an answer to a person.
@@ -288,65 +279,24 @@ fn short(text: &str) -> String {
     text.chars().take(80).collect()
 }
 
-/// What the image object says, and the blobs that must stand before it is committed.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Described {
-    /// The config's digest and size.
-    pub config: (Digest, u64),
-    /// Lowest first.
-    pub layers: Vec<ImageLayer>,
-    /// What tasks take from the config.
-    pub run: ImageConfig,
-    /// Bytes of all blobs, each counted once.
-    pub size: u64,
-    /// Every blob once, with its size.
-    pub blobs: Vec<(Digest, u64)>,
-}
-
-/// Reads a manifest and the config that it names.
-pub fn describe(manifest: Digest, content: &[u8], config: &[u8]) -> Result<Described, ImageError> {
-    let parsed = Manifest::parse(content)?;
+/// Reads a manifest and the config that it names. The image has no id and no name yet.
+pub fn describe(manifest: Digest, content: &[u8], config: &[u8]) -> Result<Image, ImageError> {
+    let (_, mut image) = parse(manifest, content)?;
     let file: ConfigFile = read("config", config)?;
-    if file.os != "linux" || file.architecture != ARCHITECTURE {
-        return Err(unsupported(format!(
-            "it is for {}/{}, this cluster runs linux/{ARCHITECTURE}",
-            short(&file.os),
-            short(&file.architecture)
-        )));
+    if !file.platform.fits() {
+        return Err(for_others([&file.platform]));
     }
-    let diff_ids = &file.rootfs.diff_ids;
-    if file.rootfs.kind != "layers" || diff_ids.len() != parsed.layers.len() {
-        return Err(unsupported(format!(
-            "its config names the content of {} layers, its manifest has {}",
-            diff_ids.len(),
-            parsed.layers.len()
-        )));
+    let (named, layers) = (file.rootfs.diff_ids.len(), image.layers.len());
+    if file.rootfs.kind != "layers" || named != layers {
+        let reason = format!("its config names the content of {named} layers, its manifest has {layers}");
+        return Err(unsupported(reason));
     }
-    let mut layers = Vec::new();
-    for ((digest_, size, media_type), diff_id) in parsed.layers.iter().zip(diff_ids) {
-        layers.push(ImageLayer {
-            digest: digest_.as_bytes().to_vec(),
-            size: *size,
-            media_type: media_type.clone(),
-            diff_id: digest("config", diff_id)?.as_bytes().to_vec(),
-        });
+    for (layer, diff_id) in image.layers.iter_mut().zip(&file.rootfs.diff_ids) {
+        layer.diff_id = digest("config", diff_id)?.as_bytes().to_vec();
     }
-    let blobs: BTreeMap<Digest, u64> = parsed
-        .layers
-        .iter()
-        .map(|(digest, size, _)| (*digest, *size))
-        .chain([
-            (parsed.config, parsed.config_size),
-            (manifest, content.len() as u64),
-        ])
-        .collect();
-    Ok(Described {
-        config: (parsed.config, parsed.config_size),
-        layers,
-        run: execution(file.config.unwrap_or_default())?,
-        size: blobs.values().sum(),
-        blobs: blobs.into_iter().collect(),
-    })
+    image.config = Some(execution(file.config.unwrap_or_default())?);
+    image.size = blobs(&image).values().sum();
+    Ok(image)
 }
 
 /// The check that an image brings. What is negative is as good as not said.
@@ -375,67 +325,47 @@ fn health(said: Healthcheck, shell: Option<Vec<String>>) -> HealthCheck {
 }
 
 fn execution(said: Execution) -> Result<ImageConfig, ImageError> {
-    let list = |what: &str, list: Option<Vec<String>>, entries: usize, bytes: usize| {
-        let list = list.unwrap_or_default();
-        if list.len() > entries
-            || list
-                .iter()
-                .any(|entry| entry.len() > bytes || entry.contains('\0'))
-        {
-            let reason = format!(
-                "its {what} has more than {entries} entries, or one of more than {bytes} bytes or with a zero byte"
-            );
-            return Err(unsupported(reason));
-        }
-        Ok(list)
-    };
-    let text = |what: &str, text: Option<String>| {
-        let text = text.unwrap_or_default();
-        if text.len() > PATH_BYTES || text.contains('\0') {
-            return Err(unsupported(format!("its {what} is too long or has a zero byte")));
-        }
-        Ok(text)
-    };
-    let health = said.healthcheck.map(|it| health(it, said.shell));
-    if let Some(health) = &health {
-        let command = Some(health.command.clone());
-        list("health check", command, limits::ARGUMENTS, limits::ARGUMENT_BYTES)?;
-    }
-    Ok(ImageConfig {
-        health,
-        exposed_ports: list(
-            "list of ports",
-            said.exposed_ports.map(|it| it.into_keys().collect()),
-            limits::SPEC_LIST_ENTRIES,
-            limits::LABEL_CHARS,
-        )?,
-        entrypoint: list(
-            "entry point",
-            said.entrypoint,
-            limits::ARGUMENTS,
-            limits::ARGUMENT_BYTES,
-        )?,
-        command: list("command", said.cmd, limits::ARGUMENTS, limits::ARGUMENT_BYTES)?,
-        environment: list(
-            "environment",
-            said.env,
-            limits::ENVIRONMENT_ENTRIES,
-            limits::ENVIRONMENT_ENTRY_BYTES,
-        )?,
-        user: text("user", said.user)?,
-        working_dir: text("working folder", said.working_dir)?,
-        volumes: list(
-            "volumes",
-            said.volumes.map(|it| it.into_keys().collect()),
-            limits::SPEC_LIST_ENTRIES,
-            PATH_BYTES,
-        )?,
+    let run = ImageConfig {
+        health: said.healthcheck.map(|it| health(it, said.shell)),
+        exposed_ports: said.exposed_ports.unwrap_or_default().into_keys().collect(),
+        entrypoint: said.entrypoint.unwrap_or_default(),
+        command: said.cmd.unwrap_or_default(),
+        environment: said.env.unwrap_or_default(),
+        user: said.user.unwrap_or_default(),
+        working_dir: said.working_dir.unwrap_or_default(),
+        volumes: said.volumes.unwrap_or_default().into_keys().collect(),
         stop_signal: match said.stop_signal.as_deref() {
             None | Some("") => 0,
             Some(name) => signal::number(name)
                 .ok_or_else(|| unsupported(format!("its stop signal '{}' is unknown", short(name))))?,
         },
-    })
+    };
+    let is_bad = |text: &String, bytes: usize| text.len() > bytes || text.contains('\0');
+    let check = |what: &str, list: &[String], entries: usize, bytes: usize| match list.len() > entries
+        || list.iter().any(|entry| is_bad(entry, bytes))
+    {
+        true => Err(unsupported(format!(
+            "its {what} has more than {entries} entries, or one of more than {bytes} bytes or with a zero byte"
+        ))),
+        false => Ok(()),
+    };
+    let check_command = |what, words| check(what, words, limits::ARGUMENTS, limits::ARGUMENT_BYTES);
+    if let Some(health) = &run.health {
+        check_command("health check", &health.command)?;
+    }
+    check_command("entry point", &run.entrypoint)?;
+    check_command("command", &run.command)?;
+    let (entries, bytes) = (limits::ENVIRONMENT_ENTRIES, limits::ENVIRONMENT_ENTRY_BYTES);
+    check("environment", &run.environment, entries, bytes)?;
+    let entries = limits::SPEC_LIST_ENTRIES;
+    check("list of ports", &run.exposed_ports, entries, limits::LABEL_CHARS)?;
+    check("volumes", &run.volumes, entries, PATH_BYTES)?;
+    for (what, text) in [("user", &run.user), ("working folder", &run.working_dir)] {
+        if is_bad(text, PATH_BYTES) {
+            return Err(unsupported(format!("its {what} is too long or has a zero byte")));
+        }
+    }
+    Ok(run)
 }
 
 #[cfg(test)]

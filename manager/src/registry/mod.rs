@@ -11,25 +11,24 @@ mod transfer;
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bulkhead_proto::wire::peer_client::PeerClient;
-use bulkhead_proto::wire::{
-    BlobChunk, FetchBlobRequest, HoldBlobRequest, HoldBlobResponse, PushBlobRequest, PushBlobResponse,
-};
-use bulkhead_proto::{Code, Digest, MemberId, limits};
-use futures::stream::{BoxStream, FuturesUnordered};
-use futures::{Stream, StreamExt as _};
-use tonic::Status;
+use bulkhead_proto::wire::{HoldBlobRequest, HoldBlobResponse, Image};
+use bulkhead_proto::{Code, Digest, MemberId};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use tokio::time::timeout;
 use tonic::transport::Channel;
+use tonic::{Code as Grpc, Status};
 
 pub(crate) use collect::collect;
-pub use image::{Described, ImageError, describe};
+pub use image::{ImageError, blobs, describe};
 pub use store::BlobError;
-pub(crate) use store::{BlobStore, Incoming};
+use store::{BlobStore, disk};
 
-use crate::refusal::refuse;
+use crate::refusal::{internal, refuse};
 
 /// One blob reaches a peer, or comes from it, within this time. A gibibyte at 20 MiB/s takes 51 s.
 const TRANSFER: Duration = Duration::from_secs(300);
@@ -43,7 +42,7 @@ pub trait Peers: Send + Sync {
 /// The image store of one manager.
 #[derive(Clone)]
 pub struct Registry {
-    store: BlobStore,
+    store: Arc<BlobStore>,
     peers: Arc<dyn Peers>,
     /// One pull for each digest at a time: fifty workers that start one service do not copy its layers fifty times.
     pulls: Arc<Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>>,
@@ -51,39 +50,18 @@ pub struct Registry {
 
 impl std::fmt::Debug for Registry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Registry").field(&self.store).finish()
+        f.debug_struct("Registry").finish_non_exhaustive()
     }
-}
-
-/// Fewer than a majority of the managers hold an image's blobs.
-#[derive(Debug, thiserror::Error)]
-#[error("{holding} of {managers} managers hold the image's blobs; {needed} are needed")]
-pub(crate) struct NoMajority {
-    /// This manager and those that confirmed.
-    pub(crate) holding: usize,
-    /// All managers.
-    pub(crate) managers: usize,
-    /// A majority of them.
-    pub(crate) needed: usize,
 }
 
 impl Registry {
     /// Opens the store under this manager's data folder.
     pub(crate) fn open(folder: &Path, peers: Arc<dyn Peers>) -> Result<Self, BlobError> {
         Ok(Self {
-            store: BlobStore::open(folder)?,
+            store: BlobStore::open(folder).map_err(disk("be opened"))?,
             peers,
             pulls: Arc::default(),
         })
-    }
-
-    /// `Control.PushBlob`.
-    pub(crate) async fn push(
-        &self,
-        parts: impl Stream<Item = Result<PushBlobRequest, Status>> + Send + Unpin,
-    ) -> Result<PushBlobResponse, Status> {
-        let existed = transfer::receive(&self.store, parts).await?;
-        Ok(PushBlobResponse { existed })
     }
 
     /// `Peer.HoldBlob`: a blob that the manager `from` has. It stays for the grace of an unreferenced blob at least.
@@ -94,65 +72,35 @@ impl Registry {
     ) -> Result<HoldBlobResponse, Status> {
         let mut others = self.peers.others();
         others.sort_by_key(|(member, _)| *member != from);
-        let held = self.take(digest(&request.digest)?, others).await;
-        held.map_err(|error| status(&error))?;
+        self.take(digest(&request.digest)?, others).await?;
         Ok(HoldBlobResponse {})
     }
 
-    /// `Peer.PullBlob`: a blob of this manager.
-    pub(crate) async fn pull(
-        &self,
-        request: FetchBlobRequest,
-    ) -> Result<BoxStream<'static, Result<BlobChunk, Status>>, Status> {
-        transfer::send(&self.store, digest(&request.digest)?, request.offset).await
-    }
-
-    /// `Dispatcher.FetchBlob`: a blob of the cluster, taken from a peer first where it is not here. Whether the caller
-    /// may have it is decided before.
-    pub(crate) async fn fetch(
-        &self,
-        request: FetchBlobRequest,
-    ) -> Result<BoxStream<'static, Result<BlobChunk, Status>>, Status> {
-        let digest = digest(&request.digest)?;
-        self.ensure(digest).await.map_err(|error| status(&error))?;
-        transfer::send(&self.store, digest, request.offset).await
-    }
-
     /// Reads and checks an image whose manifest has this digest; takes what is missing here from peers.
-    pub(crate) async fn describe(&self, manifest: Digest, size: u64) -> Result<Described, ImageError> {
-        if size > limits::MANIFEST_BYTES as u64 {
-            return Err(ImageError::TooLarge {
-                what: "manifest",
-                size,
-            });
+    pub(crate) async fn describe(&self, manifest: Digest, size: u64) -> Result<Image, ImageError> {
+        image::check_size("manifest", size)?;
+        let content = self.document(manifest, size).await?;
+        let (config, parsed) = image::parse(manifest, &content)?;
+        let config = self.document(config, parsed.config_size).await?;
+        let image = describe(manifest, &content, &config)?;
+        for (digest, size) in blobs(&image) {
+            self.present(digest, size).await?;
         }
-        let content = self.small(manifest, size).await?;
-        let parsed = image::Manifest::parse(&content)?;
-        let config = self.small(parsed.config, parsed.config_size).await?;
-        let described = describe(manifest, &content, &config)?;
-        for (layer, size) in &described.blobs {
-            self.present(*layer, *size).await?;
-        }
-        Ok(described)
+        Ok(image)
     }
 
-    async fn small(&self, digest: Digest, size: u64) -> Result<Vec<u8>, ImageError> {
+    /// A manifest or config.
+    async fn document(&self, digest: Digest, size: u64) -> Result<Vec<u8>, ImageError> {
         self.present(digest, size).await?;
-        let store = self.store.clone();
-        Ok(blocking(move || store.read_small(digest, limits::MANIFEST_BYTES)).await?)
+        Ok(self.store.read_document(digest).await?)
     }
 
     /// The blob is here and has the size that its descriptor says.
     async fn present(&self, digest: Digest, size: u64) -> Result<(), ImageError> {
         self.ensure(digest).await?;
-        let store = self.store.clone();
-        match blocking(move || store.touch(&digest)).await {
+        match self.store.touch(digest).await {
             Some(found) if found == size => Ok(()),
-            Some(found) => Err(ImageError::Size {
-                digest,
-                said: size,
-                found,
-            }),
+            Some(found) => Err(ImageError::Size { digest, size, found }),
             None => Err(BlobError::Absent(digest).into()),
         }
     }
@@ -163,18 +111,16 @@ impl Registry {
     }
 
     async fn take(&self, digest: Digest, others: Vec<(MemberId, Channel)>) -> Result<(), BlobError> {
-        let store = self.store.clone();
-        if blocking(move || store.touch(&digest)).await.is_some() {
+        if self.store.touch(digest).await.is_some() {
             return Ok(());
         }
         let turn = self.turn(digest);
         let _turn = turn.lock().await;
-        let store = self.store.clone();
-        if blocking(move || store.touch(&digest)).await.is_some() {
+        if self.store.touch(digest).await.is_some() {
             return Ok(());
         }
         for (member, channel) in others {
-            match tokio::time::timeout(TRANSFER, transfer::take(&self.store, digest, channel)).await {
+            match timeout(TRANSFER, transfer::take(&self.store, digest, channel)).await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => {
                     tracing::debug!(%digest, %member, error = %error.message(), "blob not taken from peer")
@@ -186,18 +132,15 @@ impl Registry {
     }
 
     fn turn(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
-        let mut pulls = self.pulls.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pulls = lock(&self.pulls);
         pulls.retain(|_, turn| turn.strong_count() > 0);
-        if let Some(turn) = pulls.get(&digest).and_then(Weak::upgrade) {
-            return turn;
-        }
-        let turn = Arc::new(tokio::sync::Mutex::new(()));
+        let turn = pulls.get(&digest).and_then(Weak::upgrade).unwrap_or_default();
         pulls.insert(digest, Arc::downgrade(&turn));
         turn
     }
 
     /// A majority of the managers holds these blobs when this returns. All of them must be here.
-    pub(crate) async fn replicate(&self, blobs: &[(Digest, u64)]) -> Result<(), NoMajority> {
+    pub(crate) async fn replicate(&self, blobs: &[Digest]) -> Result<(), Status> {
         let others = self.peers.others();
         let managers = others.len() + 1;
         let needed = managers / 2 + 1;
@@ -214,11 +157,11 @@ impl Registry {
                     tracing::warn!(%member, error = %error.message(), "image not copied to peer");
                 }
                 None => {
-                    return Err(NoMajority {
-                        holding,
-                        managers,
-                        needed,
-                    });
+                    let why = format!(
+                        "{holding} of {managers} managers hold the image's blobs; {needed} are needed"
+                    );
+                    let hint = "bring more managers up, then send the request again; what was copied stays";
+                    return Err(refuse(Code::NoQuorum, Grpc::Unavailable, why, hint));
                 }
             }
         }
@@ -227,15 +170,19 @@ impl Registry {
 }
 
 /// Has a peer take the blobs that it does not have.
-async fn copy(blobs: &[(Digest, u64)], channel: Channel) -> Result<(), Status> {
+async fn copy(blobs: &[Digest], channel: Channel) -> Result<(), Status> {
     let mut peer = PeerClient::new(channel);
-    for (digest, _) in blobs {
+    for digest in blobs {
         let digest = digest.as_bytes().to_vec();
-        let held = tokio::time::timeout(TRANSFER, peer.hold_blob(HoldBlobRequest { digest }));
+        let held = timeout(TRANSFER, peer.hold_blob(HoldBlobRequest { digest }));
         held.await
             .map_err(|_| Status::deadline_exceeded("the copy took too long"))??;
     }
     Ok(())
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs what blocks beside the runtime's own threads.
@@ -252,55 +199,41 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 
 /// A digest of a request.
 pub(crate) fn digest(bytes: &[u8]) -> Result<Digest, Status> {
-    let array = bytes.try_into().map_err(|_| {
-        refuse(
-            Code::Invalid,
-            tonic::Code::InvalidArgument,
-            format!("a digest has 32 bytes, this one {}", bytes.len()),
-            "send the SHA-256 of the blob",
-        )
-    })?;
-    Ok(Digest::from_bytes(array))
-}
-
-fn over_limit(message: String) -> Status {
-    refuse(
-        Code::OverLimit,
-        tonic::Code::InvalidArgument,
-        message,
-        "make it smaller, or split it",
-    )
+    bytes.try_into().map(Digest::from_bytes).map_err(|_| {
+        let why = format!("a digest has 32 bytes, this one {}", bytes.len());
+        let hint = "send the SHA-256 of the blob";
+        refuse(Code::Invalid, Grpc::InvalidArgument, why, hint)
+    })
 }
 
 /// What a caller learns about a blob that could not be stored or read.
-pub(crate) fn status(error: &BlobError) -> Status {
-    match error {
-        BlobError::Absent(digest) => refuse(
-            Code::NotFound,
-            tonic::Code::NotFound,
-            format!("no manager that can be reached has {digest}"),
-            "push the image again with `bulkhead image load`",
-        ),
-        BlobError::TooLarge { .. } => over_limit(error.to_string()),
-        BlobError::Damaged(_) => refuse(
-            Code::DamagedBlob,
-            tonic::Code::DataLoss,
-            error.to_string(),
-            "send the image again; if it stays so, its source is damaged",
-        ),
-        BlobError::Offset(_) => refuse(
-            Code::Invalid,
-            tonic::Code::OutOfRange,
-            error.to_string(),
-            "fetch the blob from its start",
-        ),
-        BlobError::Full { .. } => refuse(
-            Code::StorageFull,
-            tonic::Code::ResourceExhausted,
-            error.to_string(),
-            "free disk space on the managers, or remove images with `bulkhead image rm`",
-        ),
-        BlobError::Disk { .. } => crate::refusal::internal("could not use its blob store", error),
+impl From<BlobError> for Status {
+    fn from(error: BlobError) -> Self {
+        let (code, grpc, hint) = match &error {
+            BlobError::Absent(_) => (
+                Code::NotFound,
+                Grpc::NotFound,
+                "push the image again with `bulkhead image load`",
+            ),
+            BlobError::TooLarge { .. } => (
+                Code::OverLimit,
+                Grpc::InvalidArgument,
+                "make it smaller, or split it",
+            ),
+            BlobError::Damaged(_) => (
+                Code::DamagedBlob,
+                Grpc::DataLoss,
+                "send the image again; if it stays so, its source is damaged",
+            ),
+            BlobError::Offset(_) => (Code::Invalid, Grpc::OutOfRange, "fetch the blob from its start"),
+            BlobError::Full { .. } => (
+                Code::StorageFull,
+                Grpc::ResourceExhausted,
+                "free disk space on the managers, or remove images with `bulkhead image rm`",
+            ),
+            BlobError::Disk { .. } => return internal("could not use its blob store", &error),
+        };
+        refuse(code, grpc, error.to_string(), hint)
     }
 }
 

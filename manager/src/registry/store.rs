@@ -7,15 +7,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bulkhead_proto::{Digest, limits};
+use futures::StreamExt as _;
+use futures::stream::{BoxStream, try_unfold};
+use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
-use nix::sys::{stat::futimens, time::TimeSpec};
+use nix::sys::{stat::futimens, statvfs::statvfs, time::TimeSpec};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::{blocking, lock};
 
 /// Blobs that are received at once; more wait. Each holds one chunk in memory and keeps the disk busy.
 const RECEIVING: usize = 8;
@@ -24,7 +30,7 @@ const RECEIVING: usize = 8;
 #[derive(Debug, thiserror::Error)]
 pub enum BlobError {
     /// No blob of this digest is here.
-    #[error("{0} is not stored here")]
+    #[error("no manager that can be reached has {0}")]
     Absent(Digest),
     /// Larger than any blob may be.
     #[error("{digest} has {size} bytes; the limit is {}", limits::BLOB_BYTES)]
@@ -59,15 +65,12 @@ pub enum BlobError {
     },
 }
 
-fn disk(action: &'static str) -> impl FnOnce(io::Error) -> BlobError {
+pub(super) fn disk(action: &'static str) -> impl FnOnce(io::Error) -> BlobError {
     move |source| BlobError::Disk { action, source }
 }
 
-/// The folder of blobs. All but [`BlobStore::receive`] blocks; call it where blocking is allowed.
-#[derive(Clone)]
-pub(crate) struct BlobStore(Arc<Inner>);
-
-struct Inner {
+/// The folder of blobs. Once it is open, its methods use the disk beside the runtime's threads.
+pub(super) struct BlobStore {
     blobs: PathBuf,
     incoming: PathBuf,
     next_file: AtomicU64,
@@ -79,101 +82,83 @@ struct Inner {
     sums: Mutex<BTreeMap<Digest, u32>>,
 }
 
-impl std::fmt::Debug for BlobStore {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("BlobStore").field(&self.0.blobs).finish()
-    }
-}
-
 impl BlobStore {
     /// Opens or makes the store under `folder`, and clears what a crash left half received.
-    pub(crate) fn open(folder: &Path) -> Result<Self, BlobError> {
-        let blobs = folder.join("blobs/sha256");
-        let incoming = folder.join("incoming");
-        let make = || -> io::Result<()> {
-            fs::create_dir_all(&blobs)?;
-            fs::create_dir_all(&incoming)?;
-            for left in fs::read_dir(&incoming)? {
-                fs::remove_file(left?.path())?;
-            }
-            Ok(())
-        };
-        make().map_err(disk("be opened"))?;
-        Ok(Self(Arc::new(Inner {
-            blobs,
-            incoming,
+    pub(super) fn open(folder: &Path) -> io::Result<Arc<Self>> {
+        let store = Self {
+            blobs: folder.join("blobs/sha256"),
+            incoming: folder.join("incoming"),
             next_file: AtomicU64::new(0),
             receiving: Arc::new(Semaphore::new(RECEIVING)),
             ages: Mutex::new(()),
             sums: Mutex::default(),
-        })))
+        };
+        fs::create_dir_all(&store.blobs)?;
+        fs::create_dir_all(&store.incoming)?;
+        for left in fs::read_dir(&store.incoming)? {
+            fs::remove_file(left?.path())?;
+        }
+        Ok(Arc::new(store))
     }
 
-    fn path(&self, digest: &Digest) -> PathBuf {
-        self.0.blobs.join(digest.hex())
-    }
-
-    fn sums(&self) -> MutexGuard<'_, BTreeMap<Digest, u32>> {
-        self.0.sums.lock().unwrap_or_else(PoisonError::into_inner)
+    fn path(&self, digest: Digest) -> PathBuf {
+        self.blobs.join(digest.hex())
     }
 
     /// The size of a stored blob, whose grace starts anew: whoever asks is about to rely on it.
-    pub(crate) fn touch(&self, digest: &Digest) -> Option<u64> {
-        let _ages = self.0.ages.lock().unwrap_or_else(PoisonError::into_inner);
-        let file = File::open(self.path(digest)).ok()?;
-        // An age that cannot be renewed is only the older one.
-        let _ = futimens(&file, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_NOW);
-        Some(file.metadata().ok()?.len())
+    pub(super) async fn touch(self: &Arc<Self>, digest: Digest) -> Option<u64> {
+        let store = self.clone();
+        let touch = move || {
+            let _ages = lock(&store.ages);
+            let file = File::open(store.path(digest)).ok()?;
+            // An age that cannot be renewed is only the older one.
+            let _ = futimens(&file, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_NOW);
+            Some(file.metadata().ok()?.len())
+        };
+        blocking(touch).await
     }
 
-    /// Starts to receive a blob of this size; waits while too many are under way.
-    pub(crate) async fn receive(&self, digest: Digest, size: u64) -> Result<Incoming, BlobError> {
-        if size > limits::BLOB_BYTES {
+    /// Starts to receive a blob; waits while too many are under way. Without a size the digest alone decides, up to the largest size.
+    pub(super) async fn receive(
+        self: &Arc<Self>,
+        digest: Digest,
+        size: Option<u64>,
+    ) -> Result<Incoming, BlobError> {
+        if let Some(size) = size.filter(|size| *size > limits::BLOB_BYTES) {
             return Err(BlobError::TooLarge { digest, size });
         }
-        self.begin(digest, Some(size)).await
-    }
-
-    /// Starts to receive a blob whose size nobody said: the digest alone decides, up to the largest size.
-    pub(crate) async fn receive_unsized(&self, digest: Digest) -> Result<Incoming, BlobError> {
-        self.begin(digest, None).await
-    }
-
-    async fn begin(&self, digest: Digest, size: Option<u64>) -> Result<Incoming, BlobError> {
-        let permit = self.0.receiving.clone().acquire_owned().await;
+        let permit = self.receiving.clone().acquire_owned().await;
         let permit = permit.expect("the semaphore is never closed");
-        let number = self.0.next_file.fetch_add(1, Ordering::Relaxed);
-        let path = self.0.incoming.join(format!("{}.{number}", digest.hex()));
+        let number = self.next_file.fetch_add(1, Ordering::Relaxed);
+        let path = self.incoming.join(format!("{}.{number}", digest.hex()));
         let store = self.clone();
-        super::blocking(move || {
+        let begin = move || {
             store.check_room(size.unwrap_or(0))?;
-            let file = File::create_new(&path).map_err(disk("create a file"))?;
-            let incoming = Incoming {
+            let partial = Partial {
                 store,
-                file,
+                file: File::create_new(&path).map_err(disk("create a file"))?,
                 path,
                 digest,
                 size,
                 written: 0,
-                check: Check::of_digest(),
+                check: Check::default(),
                 _permit: permit,
             };
             // The room is taken now, so that two large blobs cannot both be promised the same. A file system that
             // cannot do that finds out while writing.
             if let Some(size @ 1..) = size
-                && let Err(nix::errno::Errno::ENOSPC) =
-                    fallocate(&incoming.file, FallocateFlags::empty(), 0, size.cast_signed())
+                && fallocate(&partial.file, FallocateFlags::empty(), 0, size.cast_signed())
+                    == Err(Errno::ENOSPC)
             {
                 return Err(BlobError::Full { size });
             }
-            Ok(incoming)
-        })
-        .await
+            Ok(Incoming(Arc::new(Mutex::new(partial))))
+        };
+        blocking(begin).await
     }
 
     fn check_room(&self, size: u64) -> Result<(), BlobError> {
-        let about = nix::sys::statvfs::statvfs(&self.0.incoming)
-            .map_err(|errno| disk("read the free space")(errno.into()))?;
+        let about = statvfs(&self.incoming).map_err(|errno| disk("read the free space")(errno.into()))?;
         let free = about.blocks_available().saturating_mul(about.fragment_size());
         if free < size.saturating_add(limits::DISK_RESERVE_BYTES) {
             return Err(BlobError::Full { size });
@@ -181,37 +166,20 @@ impl BlobStore {
         Ok(())
     }
 
-    /// Opens a blob to read it from `offset` on.
-    pub(crate) fn read(&self, digest: Digest, offset: u64) -> Result<BlobReader, BlobError> {
-        let mut file = match File::open(self.path(&digest)) {
-            Ok(file) => file,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Err(BlobError::Absent(digest)),
-            Err(e) => return Err(disk("open a blob")(e)),
-        };
-        let size = file.metadata().map_err(disk("read a blob's size"))?.len();
-        if offset > size {
-            return Err(BlobError::Offset(digest));
-        }
-        file.seek(SeekFrom::Start(offset)).map_err(disk("seek"))?;
-        let check = match self.sums().get(&digest) {
-            Some(sum) => Check::of_sum(*sum),
-            None => Check::of_digest(),
-        };
-        Ok(BlobReader {
-            store: self.clone(),
-            digest,
-            file,
-            check: (offset == 0).then_some(check),
-        })
+    /// The content of a blob from `offset` on, in chunks.
+    pub(super) async fn read(self: &Arc<Self>, digest: Digest, offset: u64) -> Result<Chunks, BlobError> {
+        let store = self.clone();
+        let reader = blocking(move || BlobReader::open(store, digest, offset)).await?;
+        Ok(try_unfold(reader, |reader| blocking(|| reader.next_chunk())).boxed())
     }
 
-    /// A whole blob of at most `limit` bytes, checked.
-    pub(crate) fn read_small(&self, digest: Digest, limit: usize) -> Result<Vec<u8>, BlobError> {
-        let mut reader = self.read(digest, 0)?;
+    /// A whole manifest or config, checked.
+    pub(super) async fn read_document(self: &Arc<Self>, digest: Digest) -> Result<Vec<u8>, BlobError> {
+        let mut chunks = self.read(digest, 0).await?;
         let mut content = Vec::new();
-        while let Some(chunk) = reader.next_chunk()? {
-            content.extend_from_slice(&chunk);
-            if content.len() > limit {
+        while let Some(chunk) = chunks.next().await {
+            content.extend(chunk?);
+            if content.len() > limits::MANIFEST_BYTES {
                 let size = content.len() as u64;
                 return Err(BlobError::TooLarge { digest, size });
             }
@@ -219,21 +187,21 @@ impl BlobStore {
         Ok(content)
     }
 
-    /// Removes what nothing refers to and nobody asked for since `before_ms` (milliseconds since 1970). Answers how many.
-    pub(crate) fn collect(&self, referenced: &BTreeSet<Digest>, before_ms: i64) -> Result<usize, BlobError> {
+    /// Removes what nothing refers to and nobody asked for since `before_ms` (milliseconds since 1970). Answers how many. It blocks.
+    pub(super) fn collect(&self, referenced: &BTreeSet<Digest>, before_ms: i64) -> io::Result<usize> {
         let mut removed = 0;
-        for entry in fs::read_dir(&self.0.blobs).map_err(disk("list the blobs"))? {
-            let entry = entry.map_err(disk("list the blobs"))?;
-            let name = entry.file_name();
-            let digest = name.to_str().and_then(|hex| format!("sha256:{hex}").parse().ok());
+        for entry in fs::read_dir(&self.blobs)? {
+            let entry = entry?;
+            let digest = format!("sha256:{}", entry.file_name().display()).parse().ok();
             if digest.is_some_and(|digest: Digest| referenced.contains(&digest)) {
                 continue;
             }
-            let _ages = self.0.ages.lock().unwrap_or_else(PoisonError::into_inner);
-            if modified_ms(&entry).map_err(disk("read a blob's age"))? < before_ms {
-                fs::remove_file(entry.path()).map_err(disk("remove a blob"))?;
+            let _ages = lock(&self.ages);
+            let about = entry.metadata()?;
+            if about.mtime() * 1000 + about.mtime_nsec() / 1_000_000 < before_ms {
+                fs::remove_file(entry.path())?;
                 if let Some(digest) = digest {
-                    self.sums().remove(&digest);
+                    lock(&self.sums).remove(&digest);
                 }
                 removed += 1;
             }
@@ -242,55 +210,58 @@ impl BlobStore {
     }
 }
 
-fn modified_ms(entry: &fs::DirEntry) -> io::Result<i64> {
-    use std::os::unix::fs::MetadataExt as _;
-    let about = entry.metadata()?;
-    Ok(about.mtime() * 1000 + about.mtime_nsec() / 1_000_000)
-}
+/// The content of a blob, at most [`limits::CHUNK_BYTES`] at a time.
+pub(super) type Chunks = BoxStream<'static, Result<Vec<u8>, BlobError>>;
 
 /// Whether content that passes by is what a blob has to be.
+#[derive(Default)]
 struct Check {
+    /// What the sum was when the digest was found to be right. With it, the digest is not computed again.
+    known: Option<u32>,
     sum: u32,
-    by: By,
-}
-
-enum By {
-    Digest(Sha256),
-    /// What the sum was when the digest was found to be right.
-    Sum(u32),
+    hasher: Sha256,
 }
 
 impl Check {
-    fn of_digest() -> Self {
-        let by = By::Digest(Sha256::new());
-        Self { sum: 0, by }
-    }
-
-    fn of_sum(sum: u32) -> Self {
-        let by = By::Sum(sum);
-        Self { sum: 0, by }
-    }
-
     fn update(&mut self, bytes: &[u8]) {
         self.sum = crc32c::crc32c_append(self.sum, bytes);
-        if let By::Digest(hasher) = &mut self.by {
-            hasher.update(bytes);
+        if self.known.is_none() {
+            self.hasher.update(bytes);
         }
     }
 
-    /// The sum of what was seen, if it is the blob of this digest.
-    fn finish(self, digest: Digest) -> Option<u32> {
-        let right = match self.by {
-            By::Digest(hasher) => Digest::from_bytes(hasher.finalize().into()) == digest,
-            By::Sum(sum) => sum == self.sum,
-        };
-        right.then_some(self.sum)
+    /// Whether what was seen is the blob of this digest.
+    fn is_of(&self, digest: Digest) -> bool {
+        match self.known {
+            Some(sum) => sum == self.sum,
+            None => Digest::from_bytes(self.hasher.clone().finalize().into()) == digest,
+        }
     }
 }
 
 /// A blob under way. Dropped before [`Incoming::finish`], it leaves nothing.
-pub(crate) struct Incoming {
-    store: BlobStore,
+pub(super) struct Incoming(Arc<Mutex<Partial>>);
+
+impl Incoming {
+    /// Takes the next bytes.
+    pub(super) async fn write(&self, bytes: impl AsRef<[u8]> + Send + 'static) -> Result<(), BlobError> {
+        let partial = self.0.clone();
+        blocking(move || lock(&partial).write(bytes.as_ref())).await
+    }
+
+    /// Bytes that came.
+    pub(super) fn written(&self) -> u64 {
+        lock(&self.0).written
+    }
+
+    /// Checks the whole, makes it durable and gives it its name.
+    pub(super) async fn finish(self) -> Result<(), BlobError> {
+        blocking(move || lock(&self.0).finish()).await
+    }
+}
+
+struct Partial {
+    store: Arc<BlobStore>,
     file: File,
     path: PathBuf,
     digest: Digest,
@@ -300,53 +271,37 @@ pub(crate) struct Incoming {
     _permit: OwnedSemaphorePermit,
 }
 
-impl std::fmt::Debug for Incoming {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Incoming({} bytes of {})", self.written, self.digest)
-    }
-}
-
-impl Incoming {
-    /// Takes the next bytes.
-    pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), BlobError> {
-        self.written = self.written.saturating_add(bytes.len() as u64);
+impl Partial {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), BlobError> {
+        let size = bytes.len() as u64;
+        self.written = self.written.saturating_add(size);
         if self.written > self.size.unwrap_or(limits::BLOB_BYTES) {
             return Err(BlobError::Damaged(self.digest));
         }
         if self.size.is_none() {
-            self.store.check_room(bytes.len() as u64)?;
+            self.store.check_room(size)?;
         }
         self.check.update(bytes);
         match self.file.write_all(bytes) {
-            Err(e) if e.kind() == io::ErrorKind::StorageFull => Err(BlobError::Full {
-                size: bytes.len() as u64,
-            }),
+            Err(e) if e.kind() == io::ErrorKind::StorageFull => Err(BlobError::Full { size }),
             written => written.map_err(disk("write a blob")),
         }
     }
 
-    /// Bytes that came.
-    pub(crate) fn written(&self) -> u64 {
-        self.written
-    }
-
-    /// Checks the whole, makes it durable and gives it its name.
-    pub(crate) fn finish(mut self) -> Result<(), BlobError> {
-        let check = std::mem::replace(&mut self.check, Check::of_sum(0));
-        let whole = self.size.is_none_or(|size| size == self.written);
-        let sum = check.finish(self.digest).filter(|_| whole);
-        let sum = sum.ok_or(BlobError::Damaged(self.digest))?;
+    fn finish(&self) -> Result<(), BlobError> {
+        if self.size.is_some_and(|size| size != self.written) || !self.check.is_of(self.digest) {
+            return Err(BlobError::Damaged(self.digest));
+        }
         self.file.sync_all().map_err(disk("flush a blob"))?;
-        let _ages = self.store.0.ages.lock().unwrap_or_else(PoisonError::into_inner);
-        fs::rename(&self.path, self.store.path(&self.digest)).map_err(disk("name a blob"))?;
-        self.store.sums().insert(self.digest, sum);
-        File::open(&self.store.0.blobs)
-            .and_then(|folder| folder.sync_all())
-            .map_err(disk("flush the blob folder"))
+        let _ages = lock(&self.store.ages);
+        fs::rename(&self.path, self.store.path(self.digest)).map_err(disk("name a blob"))?;
+        lock(&self.store.sums).insert(self.digest, self.check.sum);
+        let flushed = File::open(&self.store.blobs).and_then(|folder| folder.sync_all());
+        flushed.map_err(disk("flush the blob folder"))
     }
 }
 
-impl Drop for Incoming {
+impl Drop for Partial {
     fn drop(&mut self) {
         // After `finish` there is nothing at the path; what stays after an error goes at the next start.
         let _ = fs::remove_file(&self.path);
@@ -355,55 +310,52 @@ impl Drop for Incoming {
 
 /// A blob that is read in chunks. Read from its start, it is checked, and one that rotted on disk is removed, so that
 /// the next reader's manager takes a good one from a peer.
-pub(crate) struct BlobReader {
-    store: BlobStore,
+struct BlobReader {
+    store: Arc<BlobStore>,
     digest: Digest,
     file: File,
     check: Option<Check>,
 }
 
-impl std::fmt::Debug for BlobReader {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("BlobReader").field(&self.digest).finish()
-    }
-}
-
 impl BlobReader {
-    /// The next bytes, at most [`limits::CHUNK_BYTES`]; nothing at the end.
-    pub(crate) fn next_chunk(&mut self) -> Result<Option<Vec<u8>>, BlobError> {
-        let mut chunk = vec![0; limits::CHUNK_BYTES];
-        let mut filled = 0;
-        while filled < chunk.len() {
-            let got = self
-                .file
-                .read(&mut chunk[filled..])
-                .map_err(disk("read a blob"))?;
-            if got == 0 {
-                break;
-            }
-            filled += got;
-        }
-        chunk.truncate(filled);
-        if let Some(check) = &mut self.check {
-            check.update(&chunk);
-        }
-        if filled > 0 {
-            return Ok(Some(chunk));
-        }
-        let Some(check) = self.check.take() else {
-            return Ok(None);
+    fn open(store: Arc<BlobStore>, digest: Digest, offset: u64) -> Result<Self, BlobError> {
+        let mut file = match File::open(store.path(digest)) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Err(BlobError::Absent(digest)),
+            file => file.map_err(disk("open a blob"))?,
         };
-        match check.finish(self.digest) {
-            Some(sum) => {
-                self.store.sums().insert(self.digest, sum);
-                Ok(None)
-            }
-            None => {
-                // If it cannot be removed, the next reader tries again.
-                let _ = fs::remove_file(self.store.path(&self.digest));
-                self.store.sums().remove(&self.digest);
-                Err(BlobError::Damaged(self.digest))
-            }
+        if offset > file.metadata().map_err(disk("read a blob's size"))?.len() {
+            return Err(BlobError::Offset(digest));
         }
+        file.seek(SeekFrom::Start(offset)).map_err(disk("seek"))?;
+        let check = (offset == 0).then(|| Check {
+            known: lock(&store.sums).get(&digest).copied(),
+            ..Check::default()
+        });
+        Ok(Self {
+            store,
+            digest,
+            file,
+            check,
+        })
+    }
+
+    /// The next bytes, and the reader of the rest; nothing at the end.
+    fn next_chunk(mut self) -> Result<Option<(Vec<u8>, Self)>, BlobError> {
+        let mut chunk = vec![0; limits::CHUNK_BYTES];
+        let read = self.file.read(&mut chunk).map_err(disk("read a blob"))?;
+        chunk.truncate(read);
+        self.check.iter_mut().for_each(|check| check.update(&chunk));
+        if read > 0 {
+            return Ok(Some((chunk, self)));
+        }
+        let Some(check) = self.check else { return Ok(None) };
+        if !check.is_of(self.digest) {
+            // If it cannot be removed, the next reader tries again.
+            let _ = fs::remove_file(self.store.path(self.digest));
+            lock(&self.store.sums).remove(&self.digest);
+            return Err(BlobError::Damaged(self.digest));
+        }
+        lock(&self.store.sums).insert(self.digest, check.sum);
+        Ok(None)
     }
 }

@@ -1,8 +1,11 @@
 use std::sync::Arc;
 
+use bulkhead_proto::limits;
 use bulkhead_proto::wire::peer_server::{Peer, PeerServer};
-use bulkhead_proto::wire::{self, BlobHeader, push_blob_request};
-use futures::stream;
+use bulkhead_proto::wire::{
+    self, BlobChunk, BlobHeader, FetchBlobRequest, PushBlobRequest, push_blob_request,
+};
+use futures::stream::{self, BoxStream, Stream};
 use tempfile::TempDir;
 use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Response, Streaming};
@@ -284,7 +287,7 @@ async fn an_image_reaches_a_majority_and_the_rest_pulls_it() {
         .collect();
     let small = stored(&one.registry, b"small").await;
     let big = stored(&one.registry, &large).await;
-    let blobs = [(small, 5), (big, large.len() as u64)];
+    let blobs = [small, big];
     stored(&two.registry, b"small").await;
 
     join(&one, 2, serve(&two).await);
@@ -292,7 +295,7 @@ async fn an_image_reaches_a_majority_and_the_rest_pulls_it() {
     join(&two, 3, dead());
     join(&two, 1, serve(&one).await);
     one.registry.replicate(&blobs).await.expect("two of three");
-    assert_eq!(two.registry.store.touch(&big), Some(large.len() as u64));
+    assert_eq!(two.registry.store.touch(big).await, Some(large.len() as u64));
 
     join(&three, 9, dead());
     join(&three, 2, serve(&two).await);
@@ -309,22 +312,21 @@ async fn an_image_reaches_a_majority_and_the_rest_pulls_it() {
         .await;
     let read: Vec<u8> = chunks.into_iter().flat_map(|it| it.expect("good").data).collect();
     assert!(read == large);
-    assert_eq!(three.registry.store.touch(&big), Some(large.len() as u64));
+    assert_eq!(three.registry.store.touch(big).await, Some(large.len() as u64));
 }
 
 #[tokio::test]
 async fn without_a_majority_an_image_is_not_acknowledged() {
     let one = manager();
     let digest = stored(&one.registry, b"x").await;
-    one.registry.replicate(&[(digest, 1)]).await.expect("one of one");
+    one.registry.replicate(&[digest]).await.expect("one of one");
     join(&one, 2, dead());
     join(&one, 3, dead());
-    let refused = one
-        .registry
-        .replicate(&[(digest, 1)])
-        .await
-        .expect_err("one of three");
-    assert_eq!((refused.holding, refused.managers, refused.needed), (1, 3, 2));
+    let refused = one.registry.replicate(&[digest]).await.expect_err("one of three");
+    assert_eq!(
+        refused.message(),
+        "1 of 3 managers hold the image's blobs; 2 are needed"
+    );
 }
 
 #[tokio::test]
@@ -386,12 +388,12 @@ async fn a_whole_image_is_described() {
     assert!(matches!(missing, ImageError::Blob(BlobError::Absent(digest)) if digest == Digest::of(&layer)));
     stored(&manager.registry, &layer).await;
     let described = manager.registry.describe(named, size).await.expect("whole");
-    assert_eq!(described.blobs.len(), 3);
+    assert_eq!(blobs(&described).len(), 3);
     assert_eq!(
         described.size,
         (layer.len() + config.len() + manifest.len()) as u64
     );
-    assert_eq!(described.run.entrypoint, ["/bin/web"]);
+    assert_eq!(described.config.expect("a config").entrypoint, ["/bin/web"]);
     assert!(
         manager.registry.describe(named, size + 1).await.is_err(),
         "another size"
@@ -483,7 +485,7 @@ fn what_this_cluster_does_not_run_is_refused_with_its_reason() {
 fn a_document_nested_without_end_is_refused() {
     let deep = "[".repeat(100_000);
     assert!(matches!(
-        image::Manifest::parse(deep.as_bytes()),
+        image::parse(Digest::of(b""), deep.as_bytes()),
         Err(ImageError::Malformed { .. })
     ));
 }

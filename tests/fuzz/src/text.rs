@@ -10,7 +10,7 @@ use bulkhead_identity::seam::SystemEntropy;
 use bulkhead_identity::ticket::{Ticket, TicketSecret};
 use bulkhead_identity::{UnlockKey, pem as pem_file};
 use bulkhead_launcher::message::{Envelope, FromLauncher};
-use bulkhead_manager::registry::describe;
+use bulkhead_manager::registry::{blobs, describe};
 use bulkhead_proto::audit::Head;
 use bulkhead_proto::constraint::Constraint;
 use bulkhead_proto::{ClusterId, Digest, KeyId, Method, NodeId, Role, TaskId};
@@ -176,7 +176,7 @@ pub(crate) fn manifest(bytes: &[u8]) {
     let manifest = parts.next().unwrap_or_default();
     let config = parts.next().unwrap_or_default();
     if let Ok(image) = describe(Digest::of(manifest), manifest, config) {
-        assert!(image.blobs.iter().map(|(_, size)| size).sum::<u64>() == image.size);
+        assert!(blobs(&image).values().sum::<u64>() == image.size);
     }
 }
 

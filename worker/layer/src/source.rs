@@ -1,6 +1,5 @@
 //! The archive inside a blob: decompressed, bounded, and hashed where that is asked for.
 
-use std::fmt::Write as _;
 use std::io::{self, BufReader, Read};
 
 use sha2::{Digest as _, Sha256};
@@ -51,21 +50,15 @@ impl<'a> Source<'a> {
 
     /// The digest of all that was read.
     pub(crate) fn digest(self) -> Option<String> {
-        let mut hex = String::new();
-        for byte in self.hash?.finalize() {
-            write!(hex, "{byte:02x}").expect("a string takes all");
-        }
-        Some(hex)
+        Some(format!("{:x}", self.hash?.finalize()))
     }
 }
 
 impl Read for Source<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.reader.read(buffer)?;
-        self.left = self
-            .left
-            .checked_sub(read as u64)
-            .ok_or_else(|| io::Error::other("it grows beyond what a layer may be"))?;
+        let left = self.left.checked_sub(read as u64);
+        self.left = left.ok_or_else(|| io::Error::other("it grows beyond what a layer may be"))?;
         if let Some(hash) = &mut self.hash {
             hash.update(&buffer[..read]);
         }

@@ -1,5 +1,6 @@
 //! One request to a registry, with everything bounded that comes back.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::outside::{self, Anchor};
@@ -9,23 +10,24 @@ use futures::TryStreamExt as _;
 use http::header::{
     ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, RANGE, USER_AGENT,
 };
-use http::uri::Scheme;
 use http::{HeaderValue, Method, Request, Response, Uri};
 use http_body::Frame;
 use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt as _, Empty, Full, StreamBody};
+use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::Incoming;
 use tokio::time::timeout;
+use tokio_util::either::Either;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{RemoteError, SLOWEST, Seen};
 use crate::exchange::exchange;
-use crate::registry::{BlobError, BlobStore, transfer};
+use crate::registry::{BlobError, BlobStore};
 
 /// Bytes of the headers of an answer: a redirect to a storage service has a long signature.
 const HEADER_BYTES: usize = 64 << 10;
 /// An answer begins, and goes on, within this time.
 const IDLE: Duration = Duration::from_secs(30);
+const MALFORMED: RemoteError = RemoteError::Format("a malformed address");
 
 /// A place on the web.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,23 +48,22 @@ impl Place {
 
     /// Reads an address that a registry sent, from where it was sent.
     pub(super) fn parse(&self, text: &str) -> Result<Self, RemoteError> {
-        let wrong = || RemoteError::Format("a malformed address");
-        let uri: Uri = text.parse().map_err(|_| wrong())?;
+        let uri: Uri = text.parse().or(Err(MALFORMED))?;
         let path = uri.path_and_query().map_or("/", |it| it.as_str()).to_owned();
         let Some(authority) = uri.authority() else {
             return match path.starts_with('/') {
                 true => Ok(Self { path, ..self.clone() }),
-                false => Err(wrong()),
+                false => Err(MALFORMED),
             };
         };
         // A password in an address is not what anybody meant to send.
         if authority.as_str().contains('@') {
-            return Err(wrong());
+            return Err(MALFORMED);
         }
-        let tls = match uri.scheme() {
-            Some(it) if *it == Scheme::HTTPS => true,
-            Some(it) if *it == Scheme::HTTP => false,
-            _ => return Err(wrong()),
+        let tls = match uri.scheme_str() {
+            Some("https") => true,
+            Some("http") => false,
+            _ => return Err(MALFORMED),
         };
         let port = authority.port_u16().unwrap_or(if tls { 443 } else { 80 });
         Ok(Self {
@@ -84,57 +85,65 @@ fn encoded(text: &str) -> String {
 }
 
 /// What is asked besides the place.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Asked<'a> {
     pub(super) method: Method,
     pub(super) accept: &'a str,
     /// Bytes that are here already.
     pub(super) from: u64,
-    pub(super) content: Content,
+    pub(super) content: Option<Content>,
 }
 
-/// What is sent along.
-#[derive(Debug, Default)]
-pub(super) enum Content {
-    #[default]
-    Nothing,
-    /// Bytes of this media type.
-    Document(String, Bytes),
-    /// A blob of this size, and who is told how far it is.
-    Blob(BlobStore, Digest, u64, Seen),
-}
-
-impl Content {
-    fn size(&self) -> u64 {
-        match self {
-            Self::Nothing => 0,
-            Self::Document(_, bytes) => bytes.len() as u64,
-            Self::Blob(_, _, size, _) => *size,
+impl Asked<'_> {
+    pub(super) fn by(method: Method) -> Self {
+        Self {
+            method,
+            ..Self::default()
         }
     }
 
-    /// As it is sent: from its start each time.
-    async fn body(&self) -> Result<Body, BlobError> {
+    pub(super) fn put(content: Content) -> Self {
+        Self {
+            content: Some(content),
+            ..Self::by(Method::PUT)
+        }
+    }
+}
+
+/// What is sent along.
+pub(super) enum Content {
+    /// Bytes of this media type.
+    Document(String, Bytes),
+    /// A blob of this size, and who is told how far it is.
+    Blob(Arc<BlobStore>, Digest, u64, Seen),
+}
+
+type Body = UnsyncBoxBody<Bytes, BlobError>;
+
+fn whole(bytes: Bytes) -> Body {
+    Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
+}
+
+impl Content {
+    /// Its media type, its size, and its bytes from the start.
+    async fn open(&self) -> Result<(&str, u64, Body), BlobError> {
         let (store, digest, size, seen) = match self {
-            Self::Nothing => return Ok(Empty::new().map_err(|never| match never {}).boxed_unsync()),
-            Self::Document(_, bytes) => {
-                return Ok(Full::new(bytes.clone())
-                    .map_err(|never| match never {})
-                    .boxed_unsync());
-            }
+            Self::Document(kind, bytes) => return Ok((kind, bytes.len() as u64, whole(bytes.clone()))),
             Self::Blob(store, digest, size, seen) => (store, *digest, *size, seen.clone()),
         };
         let mut sent = 0;
-        let frames = transfer::chunks(store, digest, 0).await?.map_ok(move |chunk| {
+        let frames = store.read(digest, 0).await?.map_ok(move |chunk| {
             sent += chunk.len() as u64;
             seen.set(digest, sent.min(size.saturating_sub(1)), size); // whole only when it was taken
             Frame::data(Bytes::from(chunk))
         });
-        Ok(StreamBody::new(frames).boxed_unsync())
+        Ok((
+            "application/octet-stream",
+            size,
+            StreamBody::new(frames).boxed_unsync(),
+        ))
     }
 }
-
-type Body = UnsyncBoxBody<Bytes, BlobError>;
 
 /// An answer whose body is still to be read.
 pub(super) struct Answer {
@@ -156,8 +165,14 @@ pub(super) async fn ask(
         .header(HOST, &place.address)
         .header(USER_AGENT, concat!("bulkhead/", env!("CARGO_PKG_VERSION")))
         .header(CONNECTION, "close");
-    if !asked.accept.is_empty() {
-        request = request.header(ACCEPT, asked.accept);
+    let (kind, size, body) = match &asked.content {
+        Some(content) => content.open().await?,
+        None => ("", 0, whole(Bytes::new())),
+    };
+    for (name, value) in [(ACCEPT, asked.accept), (CONTENT_TYPE, kind)] {
+        if !value.is_empty() {
+            request = request.header(name, value);
+        }
     }
     if asked.from > 0 {
         request = request.header(RANGE, format!("bytes={}-", asked.from));
@@ -165,35 +180,19 @@ pub(super) async fn ask(
     if let Some(authorization) = authorization {
         request = request.header(AUTHORIZATION, authorization);
     }
-    request = match &asked.content {
-        Content::Nothing => request,
-        Content::Document(kind, _) => request.header(CONTENT_TYPE, kind),
-        Content::Blob(..) => request.header(CONTENT_TYPE, "application/octet-stream"),
-    };
-    let size = asked.content.size();
     if size > 0 {
         request = request.header(CONTENT_LENGTH, size);
     }
-    let request = request
-        .body(asked.content.body().await?)
-        .map_err(|_| RemoteError::Format("a malformed address"))?;
-    let patience = IDLE + Duration::from_secs(size / SLOWEST);
+    let request = request.body(body).or(Err(MALFORMED))?;
     let answer = async {
-        Ok::<_, RemoteError>(match place.tls {
-            true => {
-                exchange(
-                    outside::reach(&place.address, anchor).await?,
-                    request,
-                    HEADER_BYTES,
-                )
-                .await?
-            }
-            false => exchange(outside::reach_plain(&place.address).await?, request, HEADER_BYTES).await?,
-        })
+        let stream = match place.tls {
+            true => Either::Left(outside::reach(&place.address, anchor).await?),
+            false => Either::Right(outside::reach_plain(&place.address).await?),
+        };
+        Ok::<_, RemoteError>(exchange(stream, request, HEADER_BYTES).await?)
     };
-    let (response, connection) = timeout(patience, answer)
-        .await
-        .map_err(|_| RemoteError::Silent)??;
+    let answer = timeout(IDLE + Duration::from_secs(size / SLOWEST), answer).await;
+    let (response, connection) = answer.map_err(|_| RemoteError::Silent)??;
     Ok(Answer {
         response,
         _connection: connection,

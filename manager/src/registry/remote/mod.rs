@@ -1,41 +1,34 @@
-//! Registries outside of the cluster, and images taken from them (OCI distribution specification 1.1, "Pull") and sent there ([`push`]).
+//! Registries outside of the cluster: how they are reached and logged in to. [`exchange`] pulls and pushes images.
 //!
 //! A manager speaks with them, so no credential ever reaches a worker; workers get blobs from the managers, by digest. What a registry sends
 //! is believed where its digest says so and nowhere else, within the limits of the cluster's own store.
 
+mod exchange;
 mod http;
-mod push;
 mod reference;
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use ::http::header::{LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use ::http::{HeaderValue, StatusCode};
 use bulkhead_identity::DialError;
 use bulkhead_identity::outside::{Anchor, AnchorError};
+use bulkhead_proto::Digest;
 use bulkhead_proto::text::printable;
-use bulkhead_proto::{Digest, limits};
 use data_encoding::BASE64;
-use futures::{StreamExt as _, TryStreamExt as _};
 use serde::Deserialize;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use zeroize::Zeroizing;
 
 use self::http::{Answer, Asked, Place};
-use super::{BlobError, ImageError, Incoming, Registry, blocking, image};
+use super::{BlobError, ImageError, lock};
 
+pub(crate) use exchange::{Exchange, Seen};
 pub(crate) use reference::{Reference, address};
 
-/// Kinds of manifests that are understood.
-const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
-                         application/vnd.docker.distribution.manifest.list.v2+json, \
-                         application/vnd.docker.distribution.manifest.v2+json";
 /// Redirects in a row. Storage services take one or two.
 const REDIRECTS: usize = 5;
-/// Blobs of one image at once. More would take the registry's patience, and the disk's.
-const AT_ONCE: usize = 3;
 /// Tries in a row that bring nothing new.
 const TRIES: u32 = 5;
 /// The first pause between tries; each is twice as long as the one before.
@@ -92,56 +85,34 @@ pub(crate) enum RemoteError {
     /// Not what the specification says.
     #[error("it sends {0}")]
     Format(&'static str),
-    /// What was to be sent there cannot be read here.
-    #[error(transparent)]
-    Blob(#[from] BlobError),
-}
-
-impl RemoteError {
-    /// Whether the same may work in a moment, and after which pause.
-    fn passes(&self, tries: u32, digest: Digest) -> Option<Duration> {
-        match self {
-            Self::Dial(_) | Self::Http(_) | Self::Silent | Self::Cut => {}
-            Self::Refused { status, .. } if *status >= 500 => {}
-            Self::Limited(wait) => return Some(*wait).filter(|wait| *wait <= PATIENCE),
-            _ => return None,
-        }
-        // Spread by the digest, so that the layers of an image do not come back all at once.
-        let spread = 128 + u32::from(digest.as_bytes()[0]);
-        Some(PAUSE * (1 << tries.min(5)) * spread / 256)
-    }
-}
-
-/// Why an image was not taken.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum ImportError {
-    /// The registry did not give it.
-    #[error(transparent)]
-    Remote(#[from] RemoteError),
-    /// It gave what this cluster does not take.
+    /// The image is not one that this cluster takes, or this manager cannot store or read it.
     #[error(transparent)]
     Image(#[from] ImageError),
 }
 
-impl From<BlobError> for ImportError {
+impl From<BlobError> for RemoteError {
     fn from(error: BlobError) -> Self {
         Self::Image(error.into())
     }
 }
 
-/// How far each blob of an image is: bytes that are here, and all.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Seen(Arc<Mutex<BTreeMap<Digest, (u64, u64)>>>);
-
-impl Seen {
-    fn set(&self, digest: Digest, here: u64, size: u64) {
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        seen.insert(digest, (here, size));
-    }
-
-    /// What is known now.
-    pub(crate) fn now(&self) -> BTreeMap<Digest, (u64, u64)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+impl RemoteError {
+    /// Pauses before the next try for a blob. Returns the error itself if it will not pass, or after too many tries.
+    async fn wait_out(self, tries: u32, digest: Digest) -> Result<(), Self> {
+        // Spread by the digest, so that the layers of an image do not come back all at once.
+        let spread = 128 + u32::from(digest.as_bytes()[0]);
+        let pause = match self {
+            _ if tries >= TRIES => return Err(self),
+            Self::Limited(wait) if wait <= PATIENCE => wait,
+            Self::Dial(_)
+            | Self::Http(_)
+            | Self::Silent
+            | Self::Cut
+            | Self::Refused { status: 500.., .. } => PAUSE * (1 << tries) * spread / 256,
+            _ => return Err(self),
+        };
+        sleep(pause).await;
+        Ok(())
     }
 }
 
@@ -153,12 +124,6 @@ pub(crate) struct Login {
     pub(crate) password: Zeroizing<Vec<u8>>,
 }
 
-impl std::fmt::Debug for Login {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Login").field(&self.username).finish()
-    }
-}
-
 /// A registry, and how it is reached.
 pub(crate) struct Remote {
     place: Place,
@@ -168,12 +133,6 @@ pub(crate) struct Remote {
     login: Option<Login>,
     /// What was accepted last.
     authorization: Mutex<Option<HeaderValue>>,
-}
-
-impl std::fmt::Debug for Remote {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Remote").field(&self.place.address).finish()
-    }
 }
 
 impl Remote {
@@ -209,7 +168,9 @@ impl Remote {
     /// # Errors
     /// Why not.
     pub(crate) async fn check(&self) -> Result<(), RemoteError> {
-        self.get("/v2/", "", "", 0).await.map(drop)
+        self.ask(self.at("/v2/".into()), "", &Asked::default())
+            .await
+            .map(drop)
     }
 
     fn at(&self, path: String) -> Place {
@@ -219,21 +180,12 @@ impl Remote {
         }
     }
 
-    async fn get(&self, path: &str, scope: &str, accept: &str, from: u64) -> Result<Answer, RemoteError> {
-        let asked = Asked {
-            accept,
-            from,
-            ..Asked::default()
-        };
-        self.ask(self.at(path.to_owned()), scope, &asked).await
-    }
-
     /// Asks, logs in where that is wanted, and follows to where the content is.
     async fn ask(&self, mut place: Place, scope: &str, asked: &Asked<'_>) -> Result<Answer, RemoteError> {
         let (mut challenged, mut redirects) = (false, 0);
         loop {
             let own = self.is_own(&place);
-            let authorization = self.lock().clone().filter(|_| own);
+            let authorization = lock(&self.authorization).clone().filter(|_| own);
             let mut answer = http::ask(&place, self.anchor(&place), asked, authorization).await?;
             match answer.response.status() {
                 status if status.is_success() => return Ok(answer),
@@ -242,13 +194,10 @@ impl Remote {
                     let challenge = answer.header(WWW_AUTHENTICATE).unwrap_or_default().to_owned();
                     drop(answer);
                     let accepted = self.authorize(&challenge, scope).await?;
-                    *self.lock() = Some(accepted);
+                    *lock(&self.authorization) = Some(accepted);
                 }
                 status if status.is_redirection() => {
-                    let to = answer
-                        .header(LOCATION)
-                        .ok_or(RemoteError::Format("a redirect to nowhere"))?;
-                    place = self.sent_to(&place, to)?;
+                    place = self.sent_to(&place, &answer, "a redirect to nowhere")?;
                     redirects += 1;
                     if redirects > REDIRECTS {
                         return Err(RemoteError::Redirect(place.address));
@@ -260,8 +209,8 @@ impl Remote {
     }
 
     /// Where it sends to. Plain HTTP is for the registry that an operator named so, and for nobody else.
-    fn sent_to(&self, from: &Place, to: &str) -> Result<Place, RemoteError> {
-        let place = from.parse(to)?;
+    fn sent_to(&self, from: &Place, answer: &Answer, missing: &'static str) -> Result<Place, RemoteError> {
+        let place = from.parse(answer.header(LOCATION).ok_or(RemoteError::Format(missing))?)?;
         match place.tls || self.is_own(&place) {
             true => Ok(place),
             false => Err(RemoteError::Redirect(place.address)),
@@ -278,10 +227,6 @@ impl Remote {
 
     fn is_own(&self, place: &Place) -> bool {
         (&place.address, place.tls) == (&self.place.address, self.place.tls)
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Option<HeaderValue>> {
-        self.authorization.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// What the registry accepts after this challenge: the login itself (RFC 7617), or a token for reading one repository.
@@ -309,7 +254,6 @@ impl Remote {
         let mut answer = http::ask(&place, self.anchor(&place), &asked, self.basic()).await?;
         match answer.response.status() {
             StatusCode::OK => bearer(&answer.all(DOCUMENT_BYTES).await?),
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Err(RemoteError::Login),
             _ => Err(refusal(&mut answer).await),
         }
     }
@@ -335,13 +279,12 @@ fn bearer(document: &[u8]) -> Result<HeaderValue, RemoteError> {
         token: Option<String>,
         access_token: Option<String>,
     }
-    let wrong = RemoteError::Format("no token where one was due");
-    let Ok(found) = serde_json::from_slice::<Token>(document) else {
-        return Err(wrong);
-    };
-    let token = found.token.or(found.access_token).map(Zeroizing::new);
+    let found = serde_json::from_slice::<Token>(document).ok();
+    let token = found
+        .and_then(|it| it.token.or(it.access_token))
+        .map(Zeroizing::new);
     let header = token.and_then(|token| secret(&Zeroizing::new(format!("Bearer {}", *token))));
-    header.ok_or(wrong)
+    header.ok_or(RemoteError::Format("no token where one was due"))
 }
 
 /// The value of `name="value"` in a challenge (RFC 9110, 11.2).
@@ -361,15 +304,6 @@ fn parameter(parameters: &str, name: &str) -> Option<String> {
 }
 
 async fn refusal(answer: &mut Answer) -> RemoteError {
-    #[derive(Deserialize)]
-    struct Errors {
-        errors: Vec<One>,
-    }
-    #[derive(Deserialize)]
-    struct One {
-        #[serde(default)]
-        message: String,
-    }
     let status = answer.response.status();
     match status {
         StatusCode::NOT_FOUND => return RemoteError::NotFound,
@@ -381,134 +315,14 @@ async fn refusal(answer: &mut Answer) -> RemoteError {
         _ => {}
     }
     let document = answer.all(DOCUMENT_BYTES).await.unwrap_or_default();
-    let said = serde_json::from_slice::<Errors>(&document).ok();
-    let said = said
-        .and_then(|it| it.errors.into_iter().next())
-        .map(|it| it.message);
-    let said = said
-        .filter(|it| !it.is_empty())
-        .unwrap_or_else(|| "it does not say why".into());
+    let document: serde_json::Value = serde_json::from_slice(&document).unwrap_or_default();
+    let said = document["errors"][0]["message"]
+        .as_str()
+        .filter(|it| !it.is_empty());
+    let said = printable(said.unwrap_or("it does not say why"));
     RemoteError::Refused {
         status: status.as_u16(),
-        said: printable(&said).chars().take(SAID_CHARS).collect(),
-    }
-}
-
-impl Registry {
-    /// Takes an image from a registry into the store of this manager, but for what the managers have; its manifest's digest and size. The tag is
-    /// looked up once.
-    ///
-    /// # Errors
-    /// [`ImportError`]. Blobs that were taken whole stay for a while, so that the next try goes on.
-    pub(crate) async fn import(
-        &self,
-        remote: &Remote,
-        reference: &Reference,
-        seen: &Seen,
-    ) -> Result<(Digest, u64), ImportError> {
-        let scope = format!("repository:{}:pull", reference.repository);
-        let mut content = reference.content();
-        let mut expected = reference.digest;
-        let (digest, manifest) = loop {
-            let path = format!("/v2/{}/manifests/{content}", reference.repository);
-            let found = remote
-                .get(&path, &scope, MANIFESTS, 0)
-                .await?
-                .all(limits::MANIFEST_BYTES)
-                .await?;
-            let digest = Digest::of(&found);
-            if expected.is_some_and(|it| it != digest) {
-                return Err(BlobError::Damaged(digest).into());
-            }
-            match image::of_this_platform(&found)? {
-                None => break (digest, found),
-                Some(one) => (content, expected) = (one.to_string(), Some(one)),
-            }
-        };
-        let parsed = image::Manifest::parse(&manifest)?;
-        let size = manifest.len() as u64;
-        let mut incoming = self.store.receive(digest, size).await?;
-        blocking(move || incoming.write(&manifest).and_then(|()| incoming.finish())).await?;
-        let blobs = parsed.blobs();
-        blobs
-            .iter()
-            .for_each(|(digest, size)| seen.set(*digest, 0, *size));
-        let take = |(digest, size): (Digest, u64)| {
-            let path = format!("/v2/{}/blobs/{digest}", reference.repository);
-            let scope = &scope;
-            async move {
-                let most = Duration::from_secs(60 + size / SLOWEST);
-                let taken = timeout(most, self.take_from(remote, &path, scope, (digest, size), seen)).await;
-                taken.unwrap_or(Err(RemoteError::Slow.into()))
-            }
-        };
-        let taken = futures::stream::iter(blobs).map(take).buffer_unordered(AT_ONCE);
-        taken.try_collect::<()>().await?;
-        Ok((digest, size))
-    }
-
-    async fn take_from(
-        &self,
-        remote: &Remote,
-        path: &str,
-        scope: &str,
-        (digest, size): (Digest, u64),
-        seen: &Seen,
-    ) -> Result<(), ImportError> {
-        if self.ensure(digest).await.is_err() {
-            let turn = self.turn(digest);
-            let _turn = turn.lock().await;
-            let mut incoming = self.store.receive(digest, size).await?;
-            let mut tries = 0;
-            loop {
-                let before = incoming.written();
-                let (back, broken) = go_on(remote, path, scope, (digest, size), incoming, seen).await?;
-                incoming = back;
-                let Some(error) = broken else { break };
-                tries = if incoming.written() > before { 1 } else { tries + 1 };
-                match error.passes(tries, digest).filter(|_| tries < TRIES) {
-                    Some(pause) => sleep(pause).await,
-                    None => return Err(error.into()),
-                }
-            }
-            blocking(move || incoming.finish()).await?;
-        }
-        seen.set(digest, size, size);
-        Ok(())
-    }
-}
-
-/// Goes on with a blob where it was broken off; what broke it off this time, if anything did.
-async fn go_on(
-    remote: &Remote,
-    path: &str,
-    scope: &str,
-    (digest, size): (Digest, u64),
-    mut incoming: Incoming,
-    seen: &Seen,
-) -> Result<(Incoming, Option<RemoteError>), BlobError> {
-    let from = incoming.written();
-    let mut answer = match remote.get(path, scope, "", from).await {
-        Ok(answer) => answer,
-        Err(error) => return Ok((incoming, Some(error))),
-    };
-    // Who does not know ranges begins anew (RFC 9110, 14.2).
-    let mut skip = match answer.response.status() {
-        StatusCode::PARTIAL_CONTENT => 0,
-        _ => from,
-    };
-    loop {
-        let data = match answer.chunk().await {
-            Ok(Some(data)) => data,
-            Ok(None) if incoming.written() < size => return Ok((incoming, Some(RemoteError::Cut))),
-            Ok(None) => return Ok((incoming, None)),
-            Err(error) => return Ok((incoming, Some(error))),
-        };
-        let known = usize::try_from(skip).unwrap_or(usize::MAX).min(data.len());
-        skip -= known as u64;
-        let data = data.slice(known..);
-        incoming = blocking(move || incoming.write(&data).map(|()| incoming)).await?;
-        seen.set(digest, incoming.written(), size);
+        said: said.chars().take(SAID_CHARS).collect(),
     }
 }
 

@@ -44,23 +44,21 @@ impl FromStr for Reference {
             Some(at) => (&name[..last + at], &name[last + at + 1..]),
             None => (name, "latest"),
         };
-        let (registry, repository) = match name.split_once('/') {
-            Some((host, rest)) if is_host(host) => (host, rest.to_owned()),
-            Some(_) => (DEFAULT, name.to_owned()),
-            None => (DEFAULT, format!("library/{name}")),
+        let hosted = name.split_once('/').filter(|(host, _)| is_host(host));
+        let (registry, path) = hosted.unwrap_or((DEFAULT, name));
+        let repository = match (registry, path.contains('/')) {
+            (DEFAULT, false) => format!("library/{path}"),
+            _ => path.to_owned(),
         };
-        let repository = match (registry, repository.contains('/')) {
-            (DEFAULT, false) => format!("library/{repository}"),
-            _ => repository,
-        };
-        let good = repository.split('/').all(is_part) && is_tag(tag);
-        good.then(|| Self {
+        if !repository.split('/').all(is_part) || !is_tag(tag) {
+            return Err(ReferenceError);
+        }
+        Ok(Self {
             registry: registry.to_owned(),
             repository,
             tag: tag.to_owned(),
             digest,
         })
-        .ok_or(ReferenceError)
     }
 }
 
@@ -77,9 +75,8 @@ pub(crate) fn address(registry: &str, plain_http: bool) -> String {
         DEFAULT => DEFAULT_HOST,
         other => other,
     };
-    let has_port = host
-        .rsplit_once(':')
-        .is_some_and(|(_, port)| port.bytes().all(|b| b.is_ascii_digit()));
+    let port = host.rsplit_once(':').map(|(_, port)| port);
+    let has_port = port.is_some_and(|port| port.bytes().all(|b| b.is_ascii_digit()));
     match (has_port, plain_http) {
         (true, _) => host.to_owned(),
         (false, true) => format!("{host}:80"),
@@ -89,15 +86,11 @@ pub(crate) fn address(registry: &str, plain_http: bool) -> String {
 
 /// Whether the first part of a name is a registry's: only those have dots or a port.
 fn is_host(part: &str) -> bool {
-    let (host, port) = part.rsplit_once(':').map_or((part, "443"), |it| it);
+    let (host, port) = part.rsplit_once(':').unwrap_or((part, "443"));
     let plain = |c: char| c.is_ascii_alphanumeric() || ".-".contains(c);
     let named = part.contains(['.', ':']) || part == "localhost";
-    let digits = port.bytes().all(|b| b.is_ascii_digit());
-    named
-        && !host.is_empty()
-        && host.chars().all(plain)
-        && digits
-        && port.parse::<u16>().is_ok_and(|it| it > 0)
+    let is_port = port.bytes().all(|b| b.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|it| it > 0);
+    named && !host.is_empty() && host.chars().all(plain) && is_port
 }
 
 /// `[a-z0-9]+` with single separators between, as the specification has it.

@@ -1,8 +1,10 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use ::http::header::{AUTHORIZATION, RANGE};
 use ::http::{Request, Response};
+use bulkhead_proto::limits;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming as Body;
@@ -12,7 +14,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use super::super::Peers;
+use super::super::{Peers, Registry};
 use super::*;
 
 struct Alone;
@@ -77,13 +79,17 @@ fn has(request: &Request<Body>, value: &str) -> bool {
     request.headers().get(AUTHORIZATION).is_some_and(|it| it == value)
 }
 
-async fn import(remote: &Remote) -> Result<(Digest, u64), ImportError> {
+async fn import(remote: Remote) -> Result<(Digest, u64), RemoteError> {
     let folder = tempfile::tempdir().expect("a folder");
-    let registry = Registry::open(folder.path(), Arc::new(Alone)).expect("a store");
-    let reference = "a/web:1".parse().expect("a reference");
-    let imported = registry.import(remote, &reference, &Seen::default()).await;
+    let exchange = Exchange {
+        local: Registry::open(folder.path(), Arc::new(Alone)).expect("a store"),
+        remote,
+        reference: "a/web:1".parse().expect("a reference"),
+        seen: Seen::default(),
+    };
+    let imported = exchange.import().await;
     if imported.is_ok() {
-        let layer = registry.store.read_small(Digest::of(LAYER), 1 << 10);
+        let layer = exchange.local.store.read_document(Digest::of(LAYER)).await;
         assert_eq!(layer.expect("whole"), LAYER);
     }
     imported
@@ -130,7 +136,7 @@ async fn a_token_for_one_repository_opens_it_and_broken_blobs_go_on() {
         }
     })
     .await;
-    let (digest, size) = import(&remote).await.expect("taken");
+    let (digest, size) = import(remote).await.expect("taken");
     assert_eq!((digest, size), (Digest::of(&manifest()), manifest().len() as u64));
     serving.abort();
 }
@@ -164,7 +170,7 @@ async fn a_registry_that_lies_gets_nothing_in() {
             }
         })
         .await;
-        let error = import(&remote).await.expect_err(what).to_string();
+        let error = import(remote).await.expect_err(what).to_string();
         assert!(error.contains(expected), "{what}: {error}");
         serving.abort();
     }
