@@ -8,10 +8,10 @@ use clap::Args;
 use serde_json::Value;
 
 use crate::connection::Connection;
-use crate::context::{Contexts, name as context_name};
+use crate::context::{Contexts, DEFAULT, name as context_name};
 use crate::environment::Environment;
-use crate::output::{self, Filters, Format, Listing, Progress, ProgressKind, Style};
-use crate::refusal::{Code, Refusal};
+use crate::output::{self, Filters, Format, Listing, Progress, ProgressKind};
+use crate::refusal::{Code, OrRefuse as _, Refusal};
 
 /// Flags that every verb takes, anywhere on the line.
 #[derive(Debug, Clone, Default, Args)]
@@ -63,15 +63,23 @@ pub(crate) struct App<'a> {
     pub(crate) watches: bool,
 }
 
-impl std::fmt::Debug for App<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("App")
-            .field("global", &self.global)
-            .finish_non_exhaustive()
+impl<'a> App<'a> {
+    /// A run that writes results to `out` and everything else to `err`.
+    pub(crate) fn new(global: Global, out: &'a mut dyn Write, err: &'a mut dyn Write) -> Self {
+        Self {
+            global,
+            environment: Environment::of_process(),
+            out,
+            err,
+            program_ended: None,
+            watches: false,
+        }
     }
-}
 
-impl App<'_> {
+    /// The name of the context that a command creates.
+    pub(crate) fn new_context_name(&self) -> String {
+        self.global.context.as_deref().unwrap_or(DEFAULT).to_owned()
+    }
     /// The operator's contexts.
     pub(crate) fn contexts(&self) -> Contexts {
         Contexts::under(&self.environment.config)
@@ -87,31 +95,32 @@ impl App<'_> {
 
     /// A conversation with the program behind `--socket`.
     pub(crate) fn program(&self) -> Result<Connection, Refusal> {
-        let path = self.global.socket.as_ref().ok_or_else(|| {
+        let Some(path) = &self.global.socket else {
+            let reason = "this command talks to one program";
             let help = "name the socket of a program on this machine: --socket DIR/manager.sock, \
                         or DIR/worker/worker.sock of a worker";
-            Refusal::new(
-                Code::BadField,
-                "--socket",
-                "this command talks to one program",
-                help,
-            )
-        })?;
+            return Err(Refusal::new(Code::BadField, "--socket", reason, help));
+        };
         Ok(Connection::to_socket(path))
     }
 
     /// Progress to stderr.
     pub(crate) fn progress(&mut self) -> Progress<'_> {
-        Progress::new(
-            self.global.progress,
-            self.environment.stderr_terminal,
-            &mut *self.err,
-        )
+        Progress::new(self.global.progress, self.environment.stderr_terminal, self.err)
     }
 
-    /// Prints a result as it stands.
+    /// Prints a result. Only printable text reaches the terminal or pipe. A reader that stops early, as `| head` does, is not an error.
     pub(crate) fn print(&mut self, text: &str) -> Result<(), Refusal> {
-        output::write(self.out, text)
+        let written = self.out.write_all(printable_lines(text).as_bytes());
+        match written.and_then(|()| self.out.flush()) {
+            Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
+            written => written.or_refuse(Code::Unwritable, "stdout", "check where the output goes"),
+        }
+    }
+
+    /// Prints the id of an object on a line of its own.
+    pub(crate) fn print_id(&mut self, id: &[u8]) -> Result<(), Refusal> {
+        self.print(&format!("{}\n", output::text::id(id)))
     }
 
     /// Prints one result, for people or as JSON.
@@ -130,8 +139,7 @@ impl App<'_> {
     /// Says something beside the result.
     pub(crate) fn say(&mut self, text: &str) {
         if self.global.progress != ProgressKind::None {
-            // What cannot be said beside the result is no reason to fail.
-            let _ = writeln!(self.err, "{}", printable_lines(text));
+            self.tell(text);
         }
     }
 
@@ -142,7 +150,7 @@ impl App<'_> {
 
     /// Prints a list.
     pub(crate) fn list(&mut self, listing: Listing, filters: &Filters) -> Result<(), Refusal> {
-        let text = output::listing(listing, filters, self.style())?;
+        let text = output::listing(listing, filters, &self.global)?;
         self.watches = filters.watch;
         if self.watches && self.environment.stdout_terminal {
             // Back to the first line, and everything below it goes.
@@ -159,11 +167,8 @@ impl App<'_> {
 
     /// Prints inspected objects.
     pub(crate) fn inspect(&mut self, values: &[Value]) -> Result<(), Refusal> {
-        let text = match self.global.format {
-            Some(Format::Template(template)) => output::template::objects(template, values)?,
-            _ => output::documents(values, self.style()),
-        };
-        self.print(&text)
+        let terminal = self.environment.stdout_terminal;
+        self.print(&output::inspected(values, &self.global, terminal)?)
     }
 
     /// An id as a table shows it.
@@ -189,15 +194,6 @@ impl App<'_> {
         match std::io::stdin().read_line(&mut answer) {
             Ok(_) if matches!(answer.trim(), "y" | "yes") => Ok(()),
             _ => refuse("the answer was not yes"),
-        }
-    }
-
-    fn style(&self) -> Style {
-        Style {
-            format: self.global.format,
-            quiet: self.global.quiet,
-            pretty: self.global.pretty,
-            terminal: self.environment.stdout_terminal,
         }
     }
 }

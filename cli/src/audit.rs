@@ -2,7 +2,7 @@
 
 mod verify;
 
-use bulkhead_proto::audit::word;
+use bulkhead_proto::audit::{Head, word};
 use bulkhead_proto::object;
 use bulkhead_proto::wire::{AuditAction, AuditRecord, Kind, ObjectRef, Role};
 use clap::Args;
@@ -12,7 +12,7 @@ use crate::app::App;
 use crate::node::hex;
 use crate::output::{Filters, Listing, Row, text};
 use crate::quantity::{Since, since};
-use crate::refusal::{Exit, Refusal};
+use crate::refusal::Refusal;
 
 /// Flags of `audit`.
 #[derive(Debug, Args)]
@@ -33,10 +33,10 @@ pub(crate) struct Audit {
     verify: bool,
     /// Proves that nothing was rewritten since this head was printed: the head, or a file that holds it
     #[arg(long, value_name = "HEAD|FILE", requires = "verify", value_parser = verify::earlier)]
-    head: Option<verify::Earlier>,
+    head: Option<Head>,
 }
 
-pub(crate) async fn run(audit: Audit, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(audit: Audit, app: &mut App<'_>) -> Result<(), Refusal> {
     let mut connection = app.connect()?;
     if audit.verify {
         return verify::run(&mut connection, audit.head, app).await;
@@ -53,14 +53,13 @@ pub(crate) async fn run(audit: Audit, app: &mut App<'_>) -> Result<Exit, Refusal
         keys: &["action", "actor", "actor_name", "address", "index", "sequence"],
         rows: log.records.iter().filter(wanted).map(row).collect(),
     };
-    app.list(listing, &audit.filters)?;
-    Ok(Exit::Done)
+    app.list(listing, &audit.filters)
 }
 
 /// An object as `--object` names it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct OfObject {
-    noun: String,
+    noun: &'static str,
     /// Empty: any.
     name: String,
 }
@@ -69,13 +68,10 @@ const NOUNS: [&str; 6] = ["cluster", "node", "operator", "ticket", "secret", "se
 
 fn of_object(text: &str) -> Result<OfObject, String> {
     let (noun, name) = text.split_once('/').unwrap_or((text, ""));
-    match NOUNS.contains(&noun) {
-        true => Ok(OfObject {
-            noun: noun.to_owned(),
-            name: name.to_owned(),
-        }),
-        false => Err(format!("one of {}, then / and a name or id", NOUNS.join(", "))),
-    }
+    let unknown = || format!("one of {}, then / and a name or id", NOUNS.join(", "));
+    let noun = NOUNS.into_iter().find(|it| *it == noun).ok_or_else(unknown)?;
+    let name = name.to_owned();
+    Ok(OfObject { noun, name })
 }
 
 impl OfObject {
@@ -132,11 +128,8 @@ fn by(record: &AuditRecord) -> String {
 fn detail(record: &AuditRecord) -> String {
     // Of what somebody did by itself there is nobody else to name.
     let other = |_: &&ObjectRef| record.related_name.is_empty() || record.related_name != record.actor_name;
-    let related = record
-        .related
-        .as_ref()
-        .filter(other)
-        .map(|it| shown(it, &record.related_name, Role::Unspecified));
+    let related = record.related.as_ref().filter(other);
+    let related = related.map(|it| shown(it, &record.related_name, Role::Unspecified));
     let related = related.map(|related| match record.action() {
         AuditAction::Join => format!("by {related}"),
         AuditAction::Refuse => format!("says {related}"),
@@ -147,31 +140,11 @@ fn detail(record: &AuditRecord) -> String {
         (AuditAction::Join, _) | (_, Some(Kind::Ticket)) => text::role(record.role()),
         _ => "",
     };
-    let key = match record.key_id.get(..8) {
-        Some(start) => format!("key {}", hex(start)),
-        None => String::new(),
-    };
-    let until = match text::time(record.until) {
-        Value::String(time) => format!("until {time}"),
-        _ => String::new(),
-    };
-    let count = match record.count {
-        0 | 1 => String::new(),
-        count => format!("{count} times"),
-    };
-    let parts = [
-        role.to_owned(),
-        record.detail.clone(),
-        related.unwrap_or_default(),
-        key,
-        until,
-        count,
-    ];
-    parts
-        .into_iter()
-        .filter(|it| !it.is_empty())
-        .collect::<Vec<_>>()
-        .join("; ")
+    let key = record.key_id.get(..8).map(|start| format!("key {}", hex(start)));
+    let until = text::time(record.until).as_str().map(|it| format!("until {it}"));
+    let count = (record.count > 1).then(|| format!("{} times", record.count));
+    let [related, key, until, count] = [related, key, until, count].map(Option::unwrap_or_default);
+    text::joined(&[role, &record.detail, &related, &key, &until, &count], "; ")
 }
 
 fn row(record: &AuditRecord) -> Row {
@@ -179,7 +152,7 @@ fn row(record: &AuditRecord) -> Row {
     Row {
         id: record.sequence.to_string(),
         cells: vec![
-            text::time(record.at).as_str().unwrap_or("-").to_owned(),
+            text::date(record.at),
             word(record.action()).to_owned(),
             object.map_or_else(|| "-".to_owned(), |it| shown(it, &record.name, record.role())),
             by(record),
@@ -191,9 +164,8 @@ fn row(record: &AuditRecord) -> Row {
 
 fn json(record: &AuditRecord) -> Value {
     let reference = |reference: &Option<ObjectRef>, name: &str, role: Role| {
-        reference
-            .as_ref()
-            .map(|it| json!({ "kind": noun(it.kind(), role), "id": text::id(&it.id), "name": name }))
+        let it = reference.as_ref()?;
+        Some(json!({ "kind": noun(it.kind(), role), "id": text::id(&it.id), "name": name }))
     };
     json!({
         "sequence": record.sequence,

@@ -43,11 +43,8 @@ pub(crate) async fn run(options: Calls, app: &mut App<'_>) -> Result<Exit, Refus
         for missing in &answer.missing {
             app.say(&format!("no answer from: {missing}"));
         }
-        if answer.left_out > 0 {
-            app.say(&format!(
-                "{} kinds of calls are left out; name a service",
-                answer.left_out
-            ));
+        if let left_out @ 1.. = answer.left_out {
+            app.say(&format!("{left_out} kinds of calls are left out; name a service"));
         }
         if options.refused {
             answer.calls.retain(|it| it.refused + it.unlisted > 0);
@@ -56,26 +53,19 @@ pub(crate) async fn run(options: Calls, app: &mut App<'_>) -> Result<Exit, Refus
             app.print(&dot(&answer.calls))?;
             return Ok(Exit::Done);
         }
-        let now = answer
-            .calls
-            .iter()
-            .map(|it| (place(it), [it.passed, it.refused, it.unlisted]))
-            .collect();
+        let counts = |it: &SeenCall| (place(it), [it.passed, it.refused, it.unlisted]);
+        let now = answer.calls.iter().map(counts).collect();
         if options.live && !before.is_empty() {
-            answer.calls = answer
-                .calls
-                .into_iter()
-                .filter_map(|it| since(&before, it))
-                .collect();
+            let new = answer.calls.into_iter().filter_map(|it| since(&before, it));
+            answer.calls = new.collect();
         }
         if !options.live || !answer.calls.is_empty() {
-            let rows = answer.calls.iter().map(row).collect();
             let listing = Listing {
                 headers: &[
                     "FROM", "TO", "REQUEST", "CALLS", "OPEN", "REFUSED", "TOOK", "LAST",
                 ],
                 keys: &["from", "to", "port"],
-                rows,
+                rows: answer.calls.iter().map(row).collect(),
             };
             app.list(listing, &options.filters)?;
         }
@@ -107,10 +97,8 @@ fn place(it: &SeenCall) -> Place {
 /// What came to a kind of calls since they were counted before; nothing if nothing did.
 fn since(before: &BTreeMap<Place, [u64; 3]>, mut it: SeenCall) -> Option<SeenCall> {
     let known = before.get(&place(&it)).copied().unwrap_or_default();
-    for (count, known) in [&mut it.passed, &mut it.refused, &mut it.unlisted]
-        .into_iter()
-        .zip(known)
-    {
+    let counts = [&mut it.passed, &mut it.refused, &mut it.unlisted];
+    for (count, known) in counts.into_iter().zip(known) {
         // Where a node's proxy began anew, so did its counts.
         *count = count.checked_sub(known).unwrap_or(*count);
     }
@@ -118,10 +106,7 @@ fn since(before: &BTreeMap<Place, [u64; 3]>, mut it: SeenCall) -> Option<SeenCal
 }
 
 fn caller(it: &SeenCall) -> &str {
-    match it.caller.as_str() {
-        "" => OUTSIDE,
-        caller => caller,
-    }
+    text::or(&it.caller, OUTSIDE)
 }
 
 fn row(it: &SeenCall) -> Row {
@@ -130,20 +115,13 @@ fn row(it: &SeenCall) -> Row {
         (0, unlisted) => format!("{unlisted} would be"),
         (refused, unlisted) => format!("{refused}, {unlisted} would be"),
     };
-    let took = match mean(it) {
-        Some(millis) => format!("{millis} ms"),
-        None => "-".into(),
-    };
+    let took = mean(it).map_or_else(|| "-".into(), |millis| format!("{millis} ms"));
     Row {
         id: format!("{} {}:{}", caller(it), it.called, it.port),
         cells: vec![
             caller(it).to_owned(),
             format!("{}:{}", it.called, it.port),
-            if it.request.is_empty() {
-                "-".into()
-            } else {
-                it.request.clone()
-            },
+            text::or_dash(&it.request),
             it.passed.to_string(),
             it.open.to_string(),
             refused,
@@ -177,20 +155,17 @@ fn dot(calls: &[SeenCall]) -> String {
         *refused += it.refused;
     }
     let quoted = |text: &str| format!("\"{}\"", text.replace(['"', '\\'], "'"));
-    let arrow = |((from, to), (passed, refused)): ((&str, &str), (u64, u64))| {
-        let (label, color) = match (passed, refused) {
+    let mut picture = "digraph calls {\n  rankdir=LR;\n  node [shape=box];\n".to_owned();
+    for ((from, to), counts) in arrows {
+        let (label, color) = match counts {
             (passed, 0) => (passed.to_string(), "black"),
             (0, refused) => (format!("{refused} refused"), "red"),
             (passed, refused) => (format!("{passed}, {refused} refused"), "red"),
         };
-        format!(
-            "  {} -> {} [label=\"{label}\", color={color}];\n",
-            quoted(from),
-            quoted(to)
-        )
-    };
-    let arrows: String = arrows.into_iter().map(arrow).collect();
-    format!("digraph calls {{\n  rankdir=LR;\n  node [shape=box];\n{arrows}}}\n")
+        let (from, to) = (quoted(from), quoted(to));
+        picture += &format!("  {from} -> {to} [label=\"{label}\", color={color}];\n");
+    }
+    picture + "}\n"
 }
 
 #[cfg(test)]

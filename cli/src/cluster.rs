@@ -10,26 +10,30 @@ mod recovery_key;
 mod status;
 pub(crate) mod ticket;
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use bulkhead_identity::Key;
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{InitRequest, InitResponse, LeaveRequest, Phase, Role};
+use bulkhead_proto::wire::{
+    EnrolResponse, InitRequest, InitResponse, LeaveRequest, LeaveResponse, Phase, Role,
+};
 use clap::{Args, Subcommand};
 
 use crate::app::App;
 use crate::connection::{Connection, READ_LOG, answer};
-use crate::context;
 use crate::health;
 use crate::output::text;
-use crate::refusal::{Code, Exit, Refusal};
+use crate::refusal::{Code, OrRefuse as _, Refusal};
 
-pub(crate) use join::{Checklist, read_ticket};
+pub(crate) use join::{Admission, Checklist, read_ticket};
 pub(crate) use ticket::Ticket;
 
 /// Making a cluster takes two keys, one commit and a listener; a slow disk is the longest of it.
 const INIT: Duration = Duration::from_secs(30);
+/// What to do if no key can be made.
+const NO_ENTROPY: &str = "is /dev/urandom there?";
 /// Leaving hands over what the node holds.
 const LEAVE: Duration = Duration::from_secs(60);
 
@@ -67,7 +71,7 @@ pub(crate) enum ClusterVerb {
     /// Makes backups, and looks at them without a cluster
     #[command(subcommand)]
     Backup(backup::BackupVerb),
-    /// Makes the cluster of a backup again, on the empty manager behind --socket
+    /// Makes the cluster of a backup again, on the empty manager behind --socket. Workers look for it at the old managers' addresses
     Restore(loss::Restore),
     /// Goes on from the manager behind --socket alone, when the quorum is lost for good
     Recover(loss::Recover),
@@ -82,15 +86,22 @@ pub(crate) enum ClusterVerb {
     },
 }
 
-/// Flags of `cluster init`.
-#[derive(Debug, Args)]
-pub(crate) struct Init {
+/// Where a manager listens, and where the others reach it.
+#[derive(Debug, Default, Args)]
+struct Addresses {
     /// IP:PORT that this manager listens on [default: 0.0.0.0:7443]
     #[arg(long, value_name = "ADDRESS", value_parser = listen)]
     listen: Option<String>,
-    /// HOST:PORT at which the others reach it; needed where --listen names no single address
+    /// HOST:PORT at which the others reach this manager; needed if --listen names no single address
     #[arg(long, value_name = "ADDRESS", value_parser = advertise)]
     advertise: Option<String>,
+}
+
+/// Flags of `cluster init`.
+#[derive(Debug, Default, Args)]
+pub(crate) struct Init {
+    #[command(flatten)]
+    addresses: Addresses,
     /// Allows faults to be injected: for trials, never for work
     #[arg(long)]
     lab: bool,
@@ -115,7 +126,7 @@ pub(crate) struct Init {
     ticket_uses: u32,
 }
 
-pub(crate) async fn run(verb: ClusterVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(verb: ClusterVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     match verb {
         ClusterVerb::Init(options) => init(options, app).await,
         ClusterVerb::Join(options) => join::run(options, app).await,
@@ -131,159 +142,142 @@ pub(crate) async fn run(verb: ClusterVerb, app: &mut App<'_>) -> Result<Exit, Re
         ClusterVerb::Restore(options) => loss::restore(options, app).await,
         ClusterVerb::Recover(options) => loss::recover(options, app).await,
         ClusterVerb::Ticket(verb) => ticket::run(verb, app).await,
-        ClusterVerb::JoinToken { role } => ticket::create(ticket::Create::plain(role), app).await,
+        ClusterVerb::JoinToken { role } => {
+            ticket::create(ticket::Create::for_uses(role, limits::TICKET_USES), app).await
+        }
     }
 }
 
 impl Init {
     /// For a trial on this machine.
     pub(crate) fn local(address: String, name: String) -> Self {
+        let (listen, advertise) = (Some(address), None);
         Self {
-            listen: Some(address),
-            advertise: None,
+            addresses: Addresses { listen, advertise },
             lab: true,
-            autolock: false,
             name: Some(name),
-            operator: None,
-            if_needed: false,
-            tickets_to: None,
-            ticket_uses: limits::TICKET_USES,
+            ..Self::default()
         }
     }
 }
 
-async fn init(options: Init, app: &mut App<'_>) -> Result<Exit, Refusal> {
+async fn init(options: Init, app: &mut App<'_>) -> Result<(), Refusal> {
     if options.if_needed {
         let status = health::status(&mut app.program()?.local()).await?;
         if status.phase() == Phase::Member {
-            app.say(&format!(
-                "{} is in a cluster already; nothing was made",
-                status.name
-            ));
+            let name = status.name;
+            app.say(&format!("{name} is in a cluster already; nothing was made"));
             return write_tickets(&options, app).await;
         }
     }
     let made = found(&options, app).await?;
-    app.print(&format!("{}\n", text::id(&made.node_id)))?;
+    app.print_id(&made.node_id)?;
     if !made.unlock_key.is_empty() {
         app.print(&format!("{}\n", made.unlock_key))?;
-        app.say(
-            "keep this unlock key where no manager is: without it a manager that starts again is of no use",
-        );
+        app.say(lock::KEEP_IT);
     }
     app.say(&format!("the cluster is up; its first manager is {}", made.name));
-    app.say(&format!(
-        "your key is in the context '{}', which is selected now",
-        context_name(app)
-    ));
+    say_context(app);
     app.say("next: 'bulkhead cluster ticket create --role worker' prints how a worker joins;");
     app.say("      'bulkhead cluster status' shows the cluster");
     write_tickets(&options, app).await
 }
 
 /// Last of all: what failed here is made up for by `--if-needed`.
-async fn write_tickets(options: &Init, app: &App<'_>) -> Result<Exit, Refusal> {
+async fn write_tickets(options: &Init, app: &App<'_>) -> Result<(), Refusal> {
     if let Some(folder) = &options.tickets_to {
         // A connection of its own: one that was made before the cluster knows no more than how to make one.
         ticket::write_files(&mut app.program()?, folder, options.ticket_uses).await?;
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 /// The name of an operator who says none.
-fn operator_name(app: &App<'_>) -> String {
-    match app.environment.user.as_str() {
-        "" => "operator".to_owned(),
-        user => user.to_owned(),
-    }
-}
-
-/// The context that a new cluster gets.
-fn context_name(app: &App<'_>) -> String {
-    app.global
-        .context
-        .clone()
-        .unwrap_or_else(|| context::DEFAULT.into())
+fn operator_name(given: Option<&str>, app: &App<'_>) -> String {
+    let user = Some(&*app.environment.user).filter(|it| !it.is_empty());
+    given.or(user).unwrap_or("operator").to_owned()
 }
 
 /// Makes a cluster of the program behind the socket, and a context that is selected.
 pub(crate) async fn found(options: &Init, app: &mut App<'_>) -> Result<InitResponse, Refusal> {
-    let (listen, advertise) = addresses(options.listen.clone(), options.advertise.clone())?;
-    let mut program = app.program()?;
+    let (listen, advertise) = options.addresses.complete()?;
+    let help = "a program is of one cluster for ever; start another with an empty --data folder";
+    let program = empty_manager(app, "cluster init", help).await?;
+    let init = async |operator_csr| {
+        let request = InitRequest {
+            listen,
+            advertise,
+            lab: options.lab,
+            autolock: options.autolock,
+            operator_csr,
+            operator_id: text::new_id().to_vec(),
+            operator_name: operator_name(options.operator.as_deref(), app),
+            name: options.name.clone().unwrap_or_default(),
+        };
+        answer("cluster init", INIT, READ_LOG, program.local().init(request)).await
+    };
+    become_operator(app, init, |made| made.operator.clone()).await
+}
+
+/// The manager behind `--socket`, which must not be in a cluster yet.
+async fn empty_manager(app: &App<'_>, place: &str, help: &str) -> Result<Connection, Refusal> {
+    let program = app.program()?;
     let before = health::status(&mut program.local()).await?;
     if before.phase() != Phase::Uninitialised {
         let reason = format!("the program is {}", health::phase(&before));
-        let help = "a program is of one cluster for ever; start another with an empty --data folder";
-        return Err(Refusal::new(Code::AlreadyMember, "cluster init", reason, help));
+        return Err(Refusal::new(Code::AlreadyMember, place, reason, help));
     }
-    let context_name = context_name(app);
-    let contexts = app.contexts();
-    // First, so that no cluster comes to be whose only key has nowhere to stay.
-    let context = contexts.create(&context_name)?;
-    let made = first_operator(options, listen, advertise, &mut program, app).await;
-    let (key, mut answer) = match made {
-        Ok(made) => made,
-        Err(refusal) => {
-            // The folder is empty as yet; what stays would only be in the way of the next try.
-            let _ = contexts.remove(&context_name);
-            return Err(refusal);
-        }
-    };
-    context.keep(key, &answer.operator.take().unwrap_or_default())?;
-    contexts.select(&context_name)?;
-    Ok(answer)
+    Ok(program)
 }
 
-async fn first_operator(
-    options: &Init,
-    listen: String,
-    advertise: String,
-    program: &mut Connection,
+/// Has `start` bring up a cluster with the certificate request of a new operator key, and keeps that key in a new, selected context.
+async fn become_operator<T>(
     app: &App<'_>,
-) -> Result<(Key, InitResponse), Refusal> {
-    let (key, operator_csr) = new_key()?;
-    let request = InitRequest {
-        listen,
-        advertise,
-        lab: options.lab,
-        autolock: options.autolock,
-        operator_csr,
-        operator_id: text::new_id().to_vec(),
-        operator_name: options.operator.clone().unwrap_or_else(|| operator_name(app)),
-        name: options.name.clone().unwrap_or_default(),
-    };
-    let call = async { program.local().init(request).await };
-    let made = answer("cluster init", INIT, READ_LOG, call).await?;
-    Ok((key, made))
+    start: impl AsyncFnOnce(Vec<u8>) -> Result<T, Refusal>,
+    certificate: fn(&T) -> Option<EnrolResponse>,
+) -> Result<T, Refusal> {
+    let (key, csr) = new_key()?;
+    let contexts = app.contexts();
+    // Before the start, so that no cluster comes to be whose only key has nowhere to stay.
+    let context = contexts.create(&app.new_context_name())?;
+    let started = start(csr).await.inspect_err(|_| contexts.discard(&context))?;
+    context.keep(key, &certificate(&started).unwrap_or_default())?;
+    contexts.select(&context.name)?;
+    Ok(started)
+}
+
+fn say_context(app: &mut App<'_>) {
+    let name = app.new_context_name();
+    app.say(&format!(
+        "your key is in the context '{name}', which is selected now"
+    ));
 }
 
 /// A fresh key and the request for its certificate.
 pub(crate) fn new_key() -> Result<(Key, Vec<u8>), Refusal> {
-    let refuse = |reason: String| Refusal::new(Code::Internal, "key", reason, "is /dev/urandom there?");
-    let key = Key::generate().map_err(|e| refuse(e.to_string()))?;
-    let csr = key.csr().map_err(|e| refuse(e.to_string()))?;
+    let key = Key::generate().or_refuse(Code::Internal, "key", NO_ENTROPY)?;
+    let csr = key.csr().or_refuse(Code::Internal, "key", NO_ENTROPY)?;
     Ok((key, csr))
 }
 
-async fn leave(force: bool, app: &mut App<'_>) -> Result<Exit, Refusal> {
+async fn leave(force: bool, app: &mut App<'_>) -> Result<(), Refusal> {
     app.confirm("Take this node out of its cluster for ever?")?;
-    let program = app.program()?;
+    let mut program = app.program()?.local();
     let help = "'bulkhead node ls' shows whether it left";
-    let call = async { program.local().leave(LeaveRequest { force }).await };
-    let left = answer("cluster leave", LEAVE, help, call).await?;
-    app.say(&match left.told {
-        true => format!("{} has left the cluster, which lists it no more", left.name),
-        false => format!(
-            "{name} has left, but the cluster was not told: run 'bulkhead node rm {name}' there",
-            name = left.name
-        ),
+    let call = program.leave(LeaveRequest { force });
+    let LeaveResponse { name, told, .. } = answer("cluster leave", LEAVE, help, call).await?;
+    app.say(&match told {
+        true => format!("{name} has left the cluster, which lists it no more"),
+        false => {
+            format!("{name} has left, but the cluster was not told: run 'bulkhead node rm {name}' there")
+        }
     });
-    Ok(Exit::Done)
+    Ok(())
 }
 
 /// Checks IP:PORT to listen on.
 pub(crate) fn listen(text: &str) -> Result<String, String> {
-    match text.parse::<std::net::SocketAddr>() {
+    match text.parse::<SocketAddr>() {
         Ok(address) => Ok(address.to_string()),
         Err(_) => Err(format!("write IP:PORT, like 0.0.0.0:{}", limits::MANAGER_PORT)),
     }
@@ -293,9 +287,9 @@ pub(crate) fn listen(text: &str) -> Result<String, String> {
 pub(crate) fn advertise(text: &str) -> Result<String, String> {
     let complaint = || format!("write HOST:PORT, like manager-1.example:{}", limits::MANAGER_PORT);
     if let Ok(ip) = text.parse::<std::net::IpAddr>() {
-        return Ok(std::net::SocketAddr::new(ip, limits::MANAGER_PORT).to_string());
+        return Ok(SocketAddr::new(ip, limits::MANAGER_PORT).to_string());
     }
-    if text.parse::<std::net::SocketAddr>().is_ok() {
+    if text.parse::<SocketAddr>().is_ok() {
         return Ok(text.to_owned());
     }
     let (host, port) = match text.rsplit_once(':') {
@@ -309,24 +303,21 @@ pub(crate) fn advertise(text: &str) -> Result<String, String> {
     Ok(format!("{host}:{port}"))
 }
 
-/// Where to listen, and what to tell the others. An address that means "all" tells nobody anything.
-pub(crate) fn addresses(
-    listen: Option<String>,
-    advertise: Option<String>,
-) -> Result<(String, String), Refusal> {
-    let listen = listen.unwrap_or_else(|| format!("0.0.0.0:{}", limits::MANAGER_PORT));
-    if let Some(advertise) = advertise {
-        return Ok((listen, advertise));
+impl Addresses {
+    /// Where to listen, and what to tell the others. An address that means "all" tells nobody anything.
+    fn complete(&self) -> Result<(String, String), Refusal> {
+        let everywhere = || format!("0.0.0.0:{}", limits::MANAGER_PORT);
+        let listen = self.listen.clone().unwrap_or_else(everywhere);
+        let is_all = listen
+            .parse()
+            .is_ok_and(|it: SocketAddr| it.ip().is_unspecified());
+        if is_all && self.advertise.is_none() {
+            let reason = format!("it listens on {listen}, which is no address that others can reach");
+            let help = "say it: --advertise HOST:PORT; 'ip address' lists this machine's";
+            return Err(Refusal::new(Code::BadField, "--advertise", reason, help));
+        }
+        Ok((listen.clone(), self.advertise.clone().unwrap_or(listen)))
     }
-    let all = listen
-        .parse::<std::net::SocketAddr>()
-        .is_ok_and(|address| address.ip().is_unspecified());
-    if all {
-        let reason = format!("it listens on {listen}, which is no address that others can reach");
-        let help = "say it: --advertise HOST:PORT; 'ip address' lists this machine's";
-        return Err(Refusal::new(Code::BadField, "--advertise", reason, help));
-    }
-    Ok((listen.clone(), listen))
 }
 
 #[cfg(test)]
@@ -353,6 +344,7 @@ mod tests {
     #[test]
     fn listening_everywhere_needs_an_address_to_tell() {
         let some = |text: &str| Some(text.to_owned());
+        let addresses = |listen, advertise| Addresses { listen, advertise }.complete();
         assert_eq!(addresses(None, None).map_err(|e| e.code()), Err(Code::BadField));
         assert_eq!(
             addresses(some("10.0.0.1:1"), None),

@@ -1,19 +1,21 @@
 //! The tree of verbs.
 
 use std::io::Write;
+use std::ops::RangeInclusive;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use bulkhead_proto::limits;
 use clap::{CommandFactory, Parser, Subcommand};
+use serde_json::json;
 
 use crate::app::{App, Global};
-use crate::environment::Environment;
 use crate::field::environment_entry;
-use crate::refusal::{Code, Exit, Refusal};
+use crate::output::text;
+use crate::refusal::{Code, Exit, OrRefuse as _, Refusal};
 use crate::{
     audit, calls, cluster, complete, config, context_verb, copy, dev, docker, events, exec, grant, health,
-    image, network, node, object, operator, policy, registry, secret, service, stack, task, volume,
+    image, network, node, object, operator, policy, quantity, registry, secret, service, stack, task, volume,
 };
 
 /// The `bulkhead` command line.
@@ -127,30 +129,12 @@ const WATCH_EVERY: Duration = Duration::from_secs(1);
 /// Does what the line says: results go to `out`, progress to `err`. A list that is watched is asked for by the same line again.
 pub fn run(
     parse: &dyn Fn() -> CommandLine,
-    environment: Environment,
     out: &mut dyn Write,
     err: &mut dyn Write,
 ) -> Result<ExitCode, Refusal> {
     let line = parse();
-    let mut app = App {
-        global: line.global,
-        environment,
-        out,
-        err,
-        program_ended: None,
-        watches: false,
-    };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|e| {
-            Refusal::new(
-                Code::Internal,
-                "runtime",
-                e.to_string(),
-                "are there too many open files?",
-            )
-        })?;
+    let mut app = App::new(line.global, out, err);
+    let runtime = runtime()?;
     let mut exit = runtime.block_on(Box::pin(dispatch(line.verb, &mut app)))?;
     while app.watches {
         runtime.block_on(async { tokio::time::sleep(WATCH_EVERY).await });
@@ -159,55 +143,58 @@ pub fn run(
     Ok(app.program_ended.map_or(exit.into(), ExitCode::from))
 }
 
+/// The runtime of a command, which has one thread.
+pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, Refusal> {
+    let built = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    built.or_refuse(Code::Internal, "runtime", "are there too many open files?")
+}
+
+/// Runs a verb. Most verbs succeed or are refused; only those that can end in a third way return an exit code.
 async fn dispatch(verb: Verb, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    let text = match verb {
-        Verb::Cluster(verb) => return cluster::run(verb, app).await,
-        Verb::Node(verb) => return node::run(verb, app).await,
+    match verb {
+        Verb::Cluster(verb) => cluster::run(verb, app).await?,
+        Verb::Node(verb) => node::run(verb, app).await?,
         Verb::Service(verb) => return Box::pin(service::run(verb, app)).await,
         Verb::Stack(verb) => return stack::run(verb, app).await,
-        Verb::Network(verb) => return network::run(verb, app).await,
+        Verb::Network(verb) => network::run(verb, app).await?,
         Verb::Policy(verb) => return policy::run(verb, app).await,
         Verb::Calls(options) => return calls::run(options, app).await,
-        Verb::Task(verb) => return task::run(verb, app).await,
+        Verb::Task(verb) => task::run(verb, app).await?,
         Verb::Api(verb) => return docker::run(verb, app).await,
-        Verb::Ps(which) => return task::ls(app, which).await.map(|()| Exit::Done),
-        Verb::Cp(options) => return copy::run(options, app).await,
+        Verb::Ps(which) => task::ls(app, which).await?,
+        Verb::Cp(options) => copy::run(options, app).await?,
         Verb::Exec(options) => return exec::run(options, app).await,
         Verb::Secret(verb) => return secret::run(verb, app).await,
         Verb::Config(verb) => return config::run(verb, app).await,
-        Verb::Grant(verb) => return grant::run(verb, app).await,
-        Verb::Volume(verb) => return volume::run(verb, app).await,
-        Verb::Image(verb) => return image::run(verb, app).await,
-        Verb::Registry(verb) => return registry::run(verb, app).await,
-        Verb::Operator(verb) => return operator::run(verb, app).await,
-        Verb::Context(verb) => return context_verb::run(verb, app),
+        Verb::Grant(verb) => grant::run(verb, app).await?,
+        Verb::Volume(verb) => volume::run(verb, app).await?,
+        Verb::Image(verb) => image::run(verb, app).await?,
+        Verb::Registry(verb) => registry::run(verb, app).await?,
+        Verb::Operator(verb) => operator::run(verb, app).await?,
+        Verb::Context(verb) => context_verb::run(verb, app)?,
         Verb::Dev(options) => return dev::run(options, app).await,
-        Verb::Object(verb) => return object::run(verb, app).await,
+        Verb::Object(verb) => object::run(verb, app).await?,
         Verb::Events(options) => return events::run(options, app).await,
-        Verb::Audit(options) => return audit::run(options, app).await,
+        Verb::Audit(options) => audit::run(options, app).await?,
         Verb::Health(options) => return health::run(options, app).await,
         Verb::Version => {
             let version = env!("CARGO_PKG_VERSION");
             app.show(
                 || format!("bulkhead {version}\n"),
-                || serde_json::json!({ "version": version }),
+                || json!({ "version": version }),
             )?;
-            return Ok(Exit::Done);
         }
-        Verb::Completion { shell } => complete::script(shell)?,
-        Verb::Man { command } => manual(&command)?,
-        Verb::Help { topic } => help(&topic)?,
-    };
-    app.print(&text)?;
+        Verb::Completion { shell } => app.print(&complete::script(shell)?)?,
+        Verb::Man { command } => app.print(&manual(&command)?)?,
+        Verb::Help { topic } => app.print(&help(&topic)?)?,
+    }
     Ok(Exit::Done)
 }
 
 fn manual(path: &[String]) -> Result<String, Refusal> {
-    let refuse = |e: std::io::Error| Refusal::new(Code::Unwritable, "manual", e.to_string(), "try again");
     let mut page = Vec::new();
-    clap_mangen::Man::new(find(path)?)
-        .render(&mut page)
-        .map_err(refuse)?;
+    let rendered = clap_mangen::Man::new(find(path)?).render(&mut page);
+    rendered.or_refuse(Code::Unwritable, "manual", "try again")?;
     Ok(String::from_utf8_lossy(&page).into_owned())
 }
 
@@ -218,14 +205,7 @@ fn help(topic: &[String]) -> Result<String, Refusal> {
             Ok(Exit::ALL.iter().map(row).collect())
         }
         [one] if one == "errors" => {
-            let row = |code: &Code| {
-                format!(
-                    "{}  exit {}  {}\n",
-                    code.as_str(),
-                    code.exit() as u8,
-                    code.title()
-                )
-            };
+            let row = |it: &Code| format!("{}  exit {}  {}\n", it.as_str(), it.exit() as u8, it.title());
             Ok(Code::ALL.iter().map(row).collect())
         }
         [one] if one == "stack-keys" => Ok(stack::keys()),
@@ -240,15 +220,25 @@ fn find(path: &[String]) -> Result<clap::Command, Refusal> {
     for word in path {
         command = command.find_subcommand(word).cloned().ok_or_else(|| {
             let reason = format!("there is no '{}'", path.join(" "));
-            Refusal::new(
-                Code::UnknownTopic,
-                "help",
-                reason,
-                "'bulkhead help' lists the commands",
-            )
+            let help = "'bulkhead help' lists the commands";
+            Refusal::new(Code::UnknownTopic, "help", reason, help)
         })?;
     }
     Ok(command)
+}
+
+/// The parser of a flag whose value is a duration within these bounds.
+pub(crate) fn duration_in(
+    bounds: RangeInclusive<Duration>,
+) -> impl Fn(&str) -> Result<Duration, String> + Clone {
+    move |given| {
+        let duration = quantity::duration(given).map_err(|e| e.one_line())?;
+        let (least, most) = (text::rough(*bounds.start()), text::rough(*bounds.end()));
+        match bounds.contains(&duration) {
+            true => Ok(duration),
+            false => Err(format!("from {least} to {most}")),
+        }
+    }
 }
 
 pub(crate) fn variable(text: &str) -> Result<String, String> {
@@ -281,15 +271,8 @@ mod tests {
     fn output(words: &[&str]) -> Result<String, Exit> {
         let mut out = Vec::new();
         CommandLine::try_parse_from(words).map_err(|_| Exit::Usage)?;
-        let environment = Environment {
-            config: "/nonexistent".into(),
-            user: String::new(),
-            stdout_terminal: false,
-            stderr_terminal: false,
-            stdin_terminal: false,
-        };
         let parse = || CommandLine::parse_from(words);
-        run(&parse, environment, &mut out, &mut Vec::new()).map_err(|e| e.exit())?;
+        run(&parse, &mut out, &mut Vec::new()).map_err(|e| e.exit())?;
         Ok(String::from_utf8(out).expect("text"))
     }
 

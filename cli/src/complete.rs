@@ -3,21 +3,23 @@
 //! The script that a shell reads calls this program with what was typed so far. A cluster that does not answer at once has no names: nobody waits
 //! for a completion.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::time::Duration;
 
 use bulkhead_proto::object::{KINDS, OPERATOR, Stored as _, newest};
-use bulkhead_proto::wire::{ListRequest, Listed, Service};
+use bulkhead_proto::wire::{Listed, Service};
 use clap::{Arg, Command, CommandFactory, Parser};
 pub(crate) use clap_complete::Shell;
 use clap_complete::env::Shells;
 use clap_complete::{ArgValueCompleter, CompleteEnv, CompletionCandidate};
 
 use crate::app::App;
-use crate::command::CommandLine;
-use crate::environment::Environment;
+use crate::command::{CommandLine, runtime};
+use crate::connection::listing_of;
+use crate::noun::any;
 use crate::output::text;
-use crate::refusal::{Code, Refusal};
+use crate::refusal::{Code, OrRefuse as _, Refusal};
 
 /// The variable by which a shell asks.
 const ASKS: &str = "BULKHEAD_COMPLETE";
@@ -37,22 +39,17 @@ pub fn answer() {
 /// The script that a shell reads once.
 pub(crate) fn script(shell: Shell) -> Result<String, Refusal> {
     let shells = Shells::builtins();
-    let completer = shells
-        .completer(&shell.to_string())
-        .expect("all of them are built in");
+    let completer = shells.completer(&shell.to_string()).expect("it is built in");
     let mut script = Vec::new();
     let written = completer.write_registration(ASKS, "bulkhead", "bulkhead", "bulkhead", &mut script);
-    let failed = |e: std::io::Error| Refusal::new(Code::Internal, "completion", e.to_string(), "try again");
-    written.map_err(failed)?;
+    written.or_refuse(Code::Internal, "completion", "try again")?;
     Ok(String::from_utf8_lossy(&script).into_owned())
 }
 
 /// The command whose values are completed with names.
 fn with_names(command: Command) -> Command {
     let command = command.mut_args(|arg| match noun(&arg) {
-        Some(noun) => arg.add(ArgValueCompleter::new(move |typed: &OsStr| {
-            candidates(noun, typed)
-        })),
+        Some(noun) => arg.add(ArgValueCompleter::new(move |it: &OsStr| candidates(noun, it))),
         None => arg,
     });
     command.mut_subcommands(with_names)
@@ -74,46 +71,24 @@ fn candidates(noun: &str, typed: &OsStr) -> Vec<CompletionCandidate> {
     fitting.map(CompletionCandidate::new).collect()
 }
 
-fn names(noun: &str) -> Option<Vec<String>> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .ok()?;
+fn names(noun: &str) -> Option<BTreeSet<String>> {
+    // Context and socket are what the environment says.
+    let global = CommandLine::try_parse_from(["bulkhead", "version"]).ok()?.global;
     let (mut out, mut err) = (std::io::sink(), std::io::sink());
-    let app = App {
-        global: CommandLine::try_parse_from(["bulkhead", "version"]).ok()?.global, // with what the environment says
-        environment: Environment::of_process(),
-        out: &mut out,
-        err: &mut err,
-        program_ended: None,
-        watches: false,
-    };
+    let app = App::new(global, &mut out, &mut err);
     let asked = async { tokio::time::timeout(PATIENCE, ask(noun, &app)).await };
-    runtime.block_on(asked).ok()?.ok()
+    runtime().ok()?.block_on(asked).ok()?.ok()
 }
 
-async fn ask(noun: &str, app: &App<'_>) -> Result<Vec<String>, Refusal> {
+async fn ask(noun: &str, app: &App<'_>) -> Result<BTreeSet<String>, Refusal> {
     let known = KINDS.iter().chain([&OPERATOR]);
     let what = known.copied().find(|it| it.noun.eq_ignore_ascii_case(noun));
     // Stacks are there by their services.
     let what = what.unwrap_or(Service::ABOUT);
-    let request = ListRequest {
-        operators: what == OPERATOR,
-        ..ListRequest::of(what.kind)
-    };
-    let all = app.connect()?.list(request).await?;
+    let all = app.connect()?.list(listing_of(what)).await?;
     let name = |it: &Listed| match it.of::<Service>().and_then(newest) {
-        Some(spec) if noun == STACK => spec.stack.clone(),
-        _ => {
-            let object = it.object.as_ref().and_then(|it| it.object.as_ref());
-            object.map_or_else(String::new, |it| {
-                it.name().map_or_else(|| text::id(it.id()), str::to_owned)
-            })
-        }
+        Some(spec) if noun == STACK => Some(spec.stack.clone()),
+        _ => any(it).map(|it| it.name().map_or_else(|| text::id(it.id()), str::to_owned)),
     };
-    let mut names: Vec<String> = all.iter().map(name).collect();
-    names.sort_unstable();
-    names.dedup();
-    names.retain(|name| !name.is_empty());
-    Ok(names)
+    Ok(all.iter().filter_map(name).filter(|it| !it.is_empty()).collect())
 }

@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use crate::app::App;
 use crate::connection::{Connection, Control};
 use crate::field;
-use crate::noun::{self, Shown};
+use crate::noun::{self, Known, Named, Shown};
 use crate::output::{Filters, text};
-use crate::refusal::{Code, Exit, Refusal};
+use crate::refusal::{Code, Exit, OrRefuse as _, Refusal};
 use crate::secret::{KEPT, bounded, file_name, kept};
 use crate::service::{self, Waiting};
 
@@ -50,10 +50,7 @@ pub(crate) enum ConfigVerb {
     },
     /// Lists the configs
     #[command(visible_alias = "list")]
-    Ls {
-        #[command(flatten)]
-        filters: Filters,
-    },
+    Ls(Filters),
     /// Prints the content of a config as it is
     #[command(visible_alias = "cat")]
     Show {
@@ -61,18 +58,10 @@ pub(crate) enum ConfigVerb {
         config: String,
     },
     /// Shows configs whole
-    Inspect {
-        /// Names or ids, of which the first 12 characters will do
-        #[arg(required = true, value_name = "CONFIG")]
-        configs: Vec<String>,
-    },
+    Inspect(Named<Config>),
     /// Removes configs that no service uses
     #[command(visible_alias = "remove")]
-    Rm {
-        /// Names or ids, of which the first 12 characters will do
-        #[arg(required = true, value_name = "CONFIG")]
-        configs: Vec<String>,
-    },
+    Rm(Named<Config>),
 }
 
 pub(crate) async fn run(verb: ConfigVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
@@ -91,7 +80,7 @@ pub(crate) async fn run(verb: ConfigVerb, app: &mut App<'_>) -> Result<Exit, Ref
                 ..Default::default()
             };
             let id = store(&mut app.connect()?, new).await?;
-            app.print(&format!("{}\n", text::id(&id)))?;
+            app.print_id(&id)?;
         }
         ConfigVerb::Rotate { name, file, waiting } => {
             let mut connection = app.connect()?;
@@ -107,21 +96,18 @@ pub(crate) async fn run(verb: ConfigVerb, app: &mut App<'_>) -> Result<Exit, Ref
             let id = store(&mut connection, new).await?;
             return service::moved_on(app, &mut connection, (&old.id, &id), waiting).await;
         }
-        ConfigVerb::Ls { filters } => noun::ls::<Config>(app, &filters).await?,
+        ConfigVerb::Ls(filters) => noun::ls::<Config>(app, &filters).await?,
         ConfigVerb::Show { config } => {
             let config: Config = app.connect()?.get(&config).await?;
             let written = app.out.write_all(&config.value).and_then(|()| app.out.flush());
-            written.map_err(|error| {
-                Refusal::new(
-                    Code::Unwritable,
-                    "output",
-                    error.to_string(),
-                    "is the disk full, or the pipe closed?",
-                )
-            })?;
+            written.or_refuse(
+                Code::Unwritable,
+                "output",
+                "is the disk full, or the pipe closed?",
+            )?;
         }
-        ConfigVerb::Inspect { configs } => noun::inspect::<Config>(app, &configs).await?,
-        ConfigVerb::Rm { configs } => noun::rm(app, Config::ABOUT, &configs, false, noun::id).await?,
+        ConfigVerb::Inspect(it) => noun::inspect::<Config>(app, &it.selectors).await?,
+        ConfigVerb::Rm(it) => noun::rm(app, Config::ABOUT, &it.selectors, false, Known::ById).await?,
     }
     Ok(Exit::Done)
 }
@@ -140,7 +126,7 @@ pub(crate) async fn store(connection: &mut Connection, new: CreateConfigRequest)
 
 fn content(file: &std::path::Path) -> Result<Vec<u8>, Refusal> {
     let help = "put large data into the image, or onto a volume";
-    bounded(file, ("config", limits::CONFIG_BYTES), help).map(|it| it.to_vec())
+    bounded(file, "config", limits::CONFIG_BYTES, help).map(|it| it.to_vec())
 }
 
 impl Shown for Config {
@@ -148,26 +134,13 @@ impl Shown for Config {
     const KEYS: &'static [&'static str] = &["id", "name"];
 
     fn cells(&self, _: &Listed, app: &App<'_>) -> Vec<String> {
-        kept(
-            app,
-            (&self.id, &self.name, &self.successor),
-            self.size,
-            self.meta.as_ref(),
-        )
+        kept(app, self, &self.name, self.size)
     }
 
     fn json(&self, _: &Listed) -> Value {
-        let meta = self.meta.clone().unwrap_or_default();
-        let mut shown = json!({
-            "id": text::id(&self.id),
-            "name": self.name,
-            "size": self.size,
-            "template": self.template,
-            "labels": text::labels(&self.labels),
-            "replaced_by": (!self.successor.is_empty()).then(|| text::id(&self.successor)),
-            "created_at": text::time(meta.created_at),
-            "updated_by": meta.last_actor,
-        });
+        let replaced_by = (!self.successor.is_empty()).then(|| text::id(&self.successor));
+        let own = json!({ "size": self.size, "template": self.template, "replaced_by": replaced_by });
+        let mut shown = noun::labelled(self, &self.name, &self.labels, own);
         // Lists come without it.
         if !self.value.is_empty() {
             shown["content"] = String::from_utf8_lossy(&self.value).into();

@@ -3,6 +3,7 @@
 //! Every change carries ids that the caller chose, so the same change sent twice is one. Hence a broken connection or an
 //! election is waited out; what stays open after that is said to be unknown, never failed.
 
+use std::error::Error;
 use std::path::Path;
 use std::time::Duration;
 
@@ -10,8 +11,7 @@ use bulkhead_proto::object::{IntoObject as _, KindOfObject, OPERATOR, Stored, ab
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::{
-    ClusterStatus, CreateRequest, GetClusterStatusRequest, Kind, ListRequest, Listed, MemberStatus,
-    RemoveRequest,
+    ClusterStatus, CreateRequest, GetClusterStatusRequest, Kind, ListRequest, Listed, RemoveRequest,
 };
 use bulkhead_proto::{Code, KeyId, limits};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -24,7 +24,7 @@ use bulkhead_identity::tls::{self, Expect};
 use crate::context::{Context, reorder};
 use crate::follow::{come_back_by_key, follow};
 use crate::output::text;
-use crate::refusal::{Refusal, from_status};
+use crate::refusal::{OrRefuse as _, Refusal, from_status};
 
 /// A manager that says nothing for this long is passed over for the next.
 const PROBE: Duration = Duration::from_secs(1);
@@ -60,21 +60,16 @@ impl Default for Patience {
 
 impl Patience {
     /// Where a manager may have to ask a signer outside of the cluster, twice for a rotation.
-    pub(crate) fn for_signing() -> Self {
-        let signed = 2 * limits::SIGNER_EXCHANGE;
-        Self {
-            attempt: ATTEMPT + signed,
-            total: RETRY + signed,
-        }
-    }
+    pub(crate) const SIGNING: Self = Self {
+        attempt: ATTEMPT.saturating_add(limits::SIGNER_EXCHANGE.saturating_mul(2)),
+        total: RETRY.saturating_add(limits::SIGNER_EXCHANGE.saturating_mul(2)),
+    };
 
     /// For blobs, whose one try may be long.
-    pub(crate) fn for_blobs() -> Self {
-        Self {
-            attempt: Duration::from_secs(600),
-            total: Duration::from_secs(600),
-        }
-    }
+    pub(crate) const BLOBS: Self = Self {
+        attempt: Duration::from_secs(600),
+        total: Duration::from_secs(600),
+    };
 }
 
 /// A way to one manager; the channel connects when it is used.
@@ -122,19 +117,15 @@ impl Connection {
     /// With the cluster of a context, as its operator.
     pub(crate) fn through(context: Context) -> Result<Self, Refusal> {
         let identity = context.identity()?;
-        let addresses = context.managers()?;
-        let endpoint = |address: &String| {
-            let channel = tls::channel(&identity, address, Expect::AnyManager).map_err(|e| {
-                let help = "correct the context's list of managers, or make the context again";
-                Refusal::new(Code::Unreachable, address, e.to_string(), help)
-            })?;
-            Ok(Endpoint {
-                address: address.clone(),
-                channel,
-            })
+        let endpoint = |address: String| {
+            let help = "correct the context's list of managers, or make the context again";
+            let channel = tls::channel(&identity, &address, Expect::AnyManager);
+            let channel = channel.or_refuse(Code::Unreachable, &address, help)?;
+            Ok(Endpoint { address, channel })
         };
+        let endpoints = context.managers()?.into_iter().map(endpoint);
         Ok(Self {
-            endpoints: addresses.iter().map(endpoint).collect::<Result<_, _>>()?,
+            endpoints: endpoints.collect::<Result<_, _>>()?,
             chosen: None,
             next: 0,
             key: Some(identity.current().certificate.key_id()),
@@ -196,9 +187,8 @@ impl Connection {
     /// The one object that a selector names.
     pub(crate) async fn one(&mut self, what: KindOfObject, selector: &str) -> Result<Listed, Refusal> {
         let request = ListRequest {
-            operators: what == OPERATOR,
             selector: selector.to_owned(),
-            ..ListRequest::of(what.kind)
+            ..listing_of(what)
         };
         let place = place(&request);
         let found = self.list(request).await?.into_iter().next();
@@ -239,20 +229,20 @@ impl Connection {
         request: Q,
         method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
     ) -> Result<R, Refusal> {
-        let call = async |mut control| method(&mut control, request.clone()).await;
-        self.call(Effect::Change, Patience::default(), place, call).await
+        self.change_within(Patience::default(), place, request, method)
+            .await
     }
 
-    /// [`Connection::change`] where a certificate is signed for it.
-    pub(crate) async fn change_signed<Q: Clone, R>(
+    /// [`Connection::change`] for a request that takes longer than usual.
+    pub(crate) async fn change_within<Q: Clone, R>(
         &mut self,
+        patience: Patience,
         place: &str,
         request: Q,
         method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
     ) -> Result<R, Refusal> {
         let call = async |mut control| method(&mut control, request.clone()).await;
-        self.call(Effect::Change, Patience::for_signing(), place, call)
-            .await
+        self.call(Effect::Change, patience, place, call).await
     }
 
     /// Calls until it is answered, refused or out of patience.
@@ -271,28 +261,18 @@ impl Connection {
                 Err(refusal) => refusal,
                 Ok(at) => {
                     let until = deadline.min(Instant::now() + patience.attempt);
-                    match timeout_at(until, call(self.client(at))).await {
+                    let (next, refusal) = match timeout_at(until, call(self.client(at))).await {
                         Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                        Ok(Err(status)) => match after(&status) {
-                            Next::Give => return Err(from_status(&status, place)),
-                            Next::Again { sent: this } => {
-                                sent |= this;
-                                self.move_on(at);
-                                from_status(&status, place)
-                            }
-                        },
-                        Err(_) => {
-                            sent = true;
-                            self.move_on(at);
-                            let reason = format!("{} did not answer in time", self.endpoints[at].address);
-                            Refusal::new(
-                                Code::Unreachable,
-                                place,
-                                reason,
-                                "'bulkhead cluster status' shows who is up",
-                            )
-                        }
+                        Ok(Err(status)) => (after(&status), from_status(&status, place)),
+                        Err(_) => (Next::Again { sent: true }, self.silent(at, place)),
+                    };
+                    if next == Next::Give {
+                        return Err(refusal);
                     }
+                    sent |= next == Next::Again { sent: true };
+                    self.look_again();
+                    self.next = at + 1;
+                    refusal
                 }
             };
             if Instant::now() + backoff + LEAST >= deadline || (sent && effect == Effect::Once) {
@@ -316,31 +296,21 @@ impl Connection {
         let members = self.status().await?.members;
         let mut all = Vec::new();
         for (at, endpoint) in self.endpoints.iter().enumerate() {
-            let mut control = self.client(at);
-            let status = match timeout(PROBE, control.get_cluster_status(GetClusterStatusRequest {})).await {
-                Ok(Ok(answer)) => Ok(answer.into_inner()),
-                Ok(Err(status)) => Err(chain(&status)),
-                Err(_) => Err(format!("no answer within {} s", PROBE.as_secs())),
-            };
+            let status = self.probe(at).await.map_err(|status| chain(&status));
             // Behind a socket only the answer says who it is.
-            let is_it = |it: &&MemberStatus| match &status {
+            let member = members.iter().find(|it| match &status {
                 Ok(status) => it.node_id == status.node_id,
                 Err(_) => it.address == endpoint.address,
-            };
-            let name = members
-                .iter()
-                .find(is_it)
-                .map_or_else(|| endpoint.address.clone(), |it| it.name.clone());
-            all.push(Answered { who: name, status });
+            });
+            let who = member.map_or(&endpoint.address, |it| &it.name).clone();
+            all.push(Answered { who, status });
         }
-        let met = |member: &&MemberStatus| all.iter().any(|it: &Answered| it.who == member.name);
-        let unknown: Vec<&MemberStatus> = members.iter().filter(|member| !met(member)).collect();
-        let missing = unknown.into_iter().map(|member| Answered {
-            who: member.name.clone(),
-            status: Err("this connection does not reach it".to_owned()),
-        });
-        let missing: Vec<Answered> = missing.collect();
-        all.extend(missing);
+        for who in members.into_iter().map(|it| it.name) {
+            if all.iter().all(|it| it.who != who) {
+                let status = Err("this connection does not reach it".to_owned());
+                all.push(Answered { who, status });
+            }
+        }
         Ok(all)
     }
 
@@ -357,11 +327,22 @@ impl Connection {
             .max_encoding_message_size(limits::MESSAGE_BYTES)
     }
 
-    fn move_on(&mut self, from: usize) {
-        if self.context.is_some() {
-            self.chosen = None;
-            self.next = from + 1;
-        }
+    /// Asks one manager for its status, once and briefly.
+    async fn probe(&self, at: usize) -> Result<ClusterStatus, Status> {
+        let mut control = self.client(at);
+        let answer = timeout(PROBE, control.get_cluster_status(GetClusterStatusRequest {})).await;
+        let late = |_| Status::deadline_exceeded(format!("no answer within {} s", PROBE.as_secs()));
+        Ok(answer.map_err(late)??.into_inner())
+    }
+
+    fn silent(&self, at: usize, place: &str) -> Refusal {
+        let reason = format!("{} did not answer in time", self.endpoints[at].address);
+        let help = "'bulkhead cluster status' shows who is up";
+        Refusal::new(Code::Unreachable, place, reason, help)
+    }
+
+    fn addresses(&self) -> Vec<String> {
+        self.endpoints.iter().map(|it| it.address.clone()).collect()
     }
 
     /// The manager that answered before; else the first fresh one, else one that answers at all.
@@ -382,26 +363,12 @@ impl Connection {
             return false;
         };
         // Either side may be the one that does not know the other's root any more.
-        let turned_away = ["fatal alert", "rotated away", "UnknownIssuer"]
-            .iter()
-            .any(|words| refusal.says(words));
-        let on_disk = context
-            .identity()
-            .ok()
-            .map(|it| it.current().certificate.key_id());
-        if on_disk == self.key {
-            let addresses: Vec<String> = self.endpoints.iter().map(|it| it.address.clone()).collect();
-            if !turned_away || !come_back_by_key(&context, &addresses).await {
-                return false;
-            }
-        }
-        match Self::through(context) {
-            Ok(again) => {
-                *self = again;
-                true
-            }
-            Err(_) => false,
-        }
+        let signs = ["fatal alert", "rotated away", "UnknownIssuer"];
+        let turned_away = signs.iter().any(|sign| refusal.reason().contains(sign));
+        let on_disk = context.identity().map(|it| it.current().certificate.key_id());
+        let is_renewed =
+            on_disk.ok() != self.key || (turned_away && come_back_by_key(&context, &self.addresses()).await);
+        is_renewed && Self::through(context).map(|again| *self = again).is_ok()
     }
 
     async fn look(&mut self) -> Result<usize, Refusal> {
@@ -409,30 +376,12 @@ impl Connection {
         let (mut stale, mut reasons) = (None, Vec::new());
         for at in (0..count).map(|step| (self.next + step) % count) {
             let address = &self.endpoints[at].address;
-            let mut control = self.client(at);
-            match timeout(PROBE, control.get_cluster_status(GetClusterStatusRequest {})).await {
-                Ok(Ok(answer)) => {
-                    let status = answer.into_inner();
-                    if !status.stale {
-                        self.chosen = Some(at);
-                        self.remember(at, &status);
-                        if let Some(context) = self.context.clone()
-                            && follow(&context, self.endpoints[at].channel.clone(), &status).await
-                        {
-                            // From here on with the new certificate, to the same manager.
-                            let address = std::mem::take(&mut self.endpoints[at].address);
-                            *self = Self::through(context)?;
-                            self.chosen = self.endpoints.iter().position(|it| it.address == address);
-                            return Ok(self.chosen.unwrap_or(0));
-                        }
-                        return Ok(at);
-                    }
-                    stale = stale.or(Some(at));
-                }
+            match self.probe(at).await {
+                Ok(status) if status.stale => stale = stale.or(Some(at)),
+                Ok(status) => return self.settle(at, &status).await,
                 // Being turned away is an answer, and no other manager would say otherwise.
-                Ok(Err(status)) if after(&status) == Next::Give => return Err(from_status(&status, address)),
-                Ok(Err(status)) => reasons.push(format!("{address}: {}", chain(&status))),
-                Err(_) => reasons.push(format!("{address}: no answer within {} s", PROBE.as_secs())),
+                Err(status) if after(&status) == Next::Give => return Err(from_status(&status, address)),
+                Err(status) => reasons.push(format!("{address}: {}", chain(&status))),
             }
         }
         if let Some(at) = stale {
@@ -471,19 +420,24 @@ impl Connection {
         None
     }
 
-    /// Keeps who answered, and who else there is, for the next command.
-    fn remember(&self, at: usize, status: &ClusterStatus) {
-        let Some(context) = &self.context else { return };
-        let kept: Vec<String> = self.endpoints.iter().map(|e| e.address.clone()).collect();
-        let members: Vec<String> = status
-            .members
-            .iter()
-            .map(|member| member.address.clone())
-            .collect();
-        if let Some(list) = reorder(&kept, Some(at), &members) {
+    /// Chooses a fresh manager. The context remembers it and the other managers, and follows a rotation of the root.
+    async fn settle(&mut self, at: usize, status: &ClusterStatus) -> Result<usize, Refusal> {
+        self.chosen = Some(at);
+        let Some(context) = self.context.clone() else {
+            return Ok(at);
+        };
+        let members: Vec<String> = status.members.iter().map(|it| it.address.clone()).collect();
+        if let Some(list) = reorder(&self.addresses(), at, &members) {
             // Only a shortcut: without it the next command looks for a manager as this one did.
             let _ = context.keep_managers(&list);
         }
+        let Endpoint { address, channel } = self.endpoints[at].clone();
+        if follow(&context, channel, status).await {
+            // From here on with the new certificate, to the same manager.
+            *self = Self::through(context)?;
+            self.chosen = self.endpoints.iter().position(|it| it.address == address);
+        }
+        Ok(self.chosen.unwrap_or(0))
     }
 }
 
@@ -506,6 +460,14 @@ pub(crate) async fn answer<T>(
 
 /// How to see what became of a manager that did not answer.
 pub(crate) const READ_LOG: &str = "read the manager's log; 'bulkhead health --socket' shows its state";
+
+/// The request for all objects that people call by this noun.
+pub(crate) fn listing_of(what: KindOfObject) -> ListRequest {
+    ListRequest {
+        operators: what == OPERATOR,
+        ..ListRequest::of(what.kind)
+    }
+}
 
 /// What a list is about, for a refusal.
 fn place(request: &ListRequest) -> String {
@@ -541,12 +503,9 @@ fn clocks_apart(ours: i64, theirs: i64, address: &str, reason: &str) -> Option<R
     if apart <= limits::CLOCK_SKEW {
         return None;
     }
-    let time = |ms: i64| text::time(ms).as_str().unwrap_or("1970").to_owned();
+    let (ours, theirs, apart) = (text::date(ours), text::date(theirs), text::rough(apart));
     let reason = format!(
-        "this machine's clock says {}, the one at {address} says {}: they are {} apart; {reason}",
-        time(ours),
-        time(theirs),
-        text::rough(apart)
+        "this machine's clock says {ours}, the one at {address} says {theirs}: they are {apart} apart; {reason}"
     );
     let help =
         "set both clocks, best by NTP, and try again; 'bulkhead node ls' shows the clocks of all nodes";
@@ -564,7 +523,7 @@ enum Next {
 
 fn after(status: &Status) -> Next {
     use tonic::Code as Grpc;
-    if let Some(code) = crate::refusal::code_of(status) {
+    if let Some(code) = bulkhead_proto::refusal::code(status) {
         return match code {
             // It is not the manager that is not ready, but what the request is about: only somebody's doing changes that.
             Code::NotReady if status.code() == Grpc::FailedPrecondition => Next::Give,
@@ -573,44 +532,29 @@ fn after(status: &Status) -> Next {
             _ => Next::Give,
         };
     }
-    let source = std::error::Error::source(status);
     match DialError::of(status).map(|error| &error.why) {
         None => {}
         Some(Refused::Io(_)) => return Next::Again { sent: false },
         Some(_) => return Next::Give,
     }
+    let sent = !causes(status).any(|cause| cause.is::<tonic::ConnectError>());
     match status.code() {
-        Grpc::Unavailable => Next::Again {
-            sent: !never_connected(source),
-        },
+        Grpc::Unavailable => Next::Again { sent },
         Grpc::DeadlineExceeded => Next::Again { sent: true },
         // With a source it was the transport that failed; without, the manager said so itself.
-        Grpc::Unknown | Grpc::Cancelled | Grpc::Internal if source.is_some() => Next::Again {
-            sent: !never_connected(source),
-        },
+        Grpc::Unknown | Grpc::Cancelled | Grpc::Internal if status.source().is_some() => Next::Again { sent },
         _ => Next::Give,
     }
 }
 
-fn never_connected(mut cause: Option<&(dyn std::error::Error + 'static)>) -> bool {
-    while let Some(error) = cause {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    std::iter::successors(status.source(), |&cause| cause.source())
 }
 
 /// The innermost cause, which says what went wrong; the layers around it only repeat that something did.
 fn chain(status: &Status) -> String {
-    let mut cause = std::error::Error::source(status);
-    let mut text = status.message().to_owned();
-    while let Some(error) = cause {
-        text = error.to_string();
-        cause = error.source();
-    }
-    text
+    let innermost = causes(status).last();
+    innermost.map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
 fn give_up(effect: Effect, sent: bool, place: &str, last: Refusal) -> Refusal {

@@ -3,11 +3,12 @@
 //! A context is a folder `contexts/NAME` (0700) with the one key file and a list of addresses; the file `current` names
 //! the context that is meant where none is said. Keys never leave their folder but by `operator issue`.
 
+use std::fs::DirBuilder;
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::refusal::{Code, Refusal};
+use crate::refusal::{Code, OrRefuse as _, Refusal};
 
 /// The context that a command makes where none is named.
 pub(crate) const DEFAULT: &str = "default";
@@ -50,9 +51,8 @@ impl Contexts {
     pub(crate) fn names(&self) -> Result<Vec<String>, Refusal> {
         let folder = self.root.join("contexts");
         let entries = match std::fs::read_dir(&folder) {
-            Ok(entries) => entries,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(e) => return Err(unreadable(&folder, e)),
+            entries => entries.or_refuse(Code::Unreadable, folder.display(), FOLDER)?,
         };
         let mut names: Vec<String> = entries
             .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
@@ -93,23 +93,23 @@ impl Contexts {
     /// Makes the folder of a new context.
     pub(crate) fn create(&self, name: &str) -> Result<Context, Refusal> {
         let context = self.at(name);
-        let mut builder = std::fs::DirBuilder::new();
-        builder.mode(0o700);
         let parent = self.root.join("contexts");
-        builder
-            .recursive(true)
-            .create(&parent)
-            .map_err(|e| unwritable(&parent, e))?;
-        builder.recursive(false).create(&context.folder).map_err(|e| {
-            if e.kind() == std::io::ErrorKind::AlreadyExists {
+        let made = DirBuilder::new().mode(0o700).recursive(true).create(&parent);
+        made.map_err(|e| unwritable(&parent, e))?;
+        match DirBuilder::new().mode(0o700).create(&context.folder) {
+            Ok(()) => Ok(context),
+            Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {
                 let why = format!("there is a '{name}'");
                 let help = format!("name another with --context, or 'bulkhead context rm {name}'");
-                Refusal::new(Code::ContextExists, "context", why, help)
-            } else {
-                unwritable(&context.folder, e)
+                Err(Refusal::new(Code::ContextExists, "context", why, help))
             }
-        })?;
-        Ok(context)
+            Err(e) => Err(unwritable(&context.folder, e)),
+        }
+    }
+
+    /// Removes a new context that did not get its key. It would only be in the way of the next try.
+    pub(crate) fn discard(&self, context: &Context) {
+        let _ = self.remove(&context.name); // the next try reports what is left
     }
 
     /// Makes a context the current one.
@@ -146,38 +146,27 @@ impl Context {
     /// The managers' addresses, the one that answered last first.
     pub(crate) fn managers(&self) -> Result<Vec<String>, Refusal> {
         let path = self.folder.join("managers");
-        let text = std::fs::read_to_string(&path).map_err(|e| unreadable(&path, e))?;
-        Ok(text
-            .lines()
-            .filter(|line| !line.is_empty())
-            .take(ADDRESSES)
-            .map(str::to_owned)
-            .collect())
+        let text = std::fs::read_to_string(&path).or_refuse(Code::Unreadable, path.display(), FOLDER)?;
+        let lines = text.lines().filter(|line| !line.is_empty());
+        Ok(lines.take(ADDRESSES).map(str::to_owned).collect())
     }
 
     /// Keeps the managers' addresses.
     pub(crate) fn keep_managers(&self, addresses: &[String]) -> Result<(), Refusal> {
-        let lines: String = addresses
-            .iter()
-            .take(ADDRESSES)
-            .map(|address| format!("{address}\n"))
-            .collect();
+        let kept = addresses.iter().take(ADDRESSES);
+        let lines: String = kept.map(|address| format!("{address}\n")).collect();
         replace(&self.folder, "managers", lines.as_bytes())
     }
 }
 
 /// The list to keep: who answered first, then the cluster's members, then nobody else. `None`: as it is.
-pub(crate) fn reorder(kept: &[String], answered: Option<usize>, members: &[String]) -> Option<Vec<String>> {
-    let first = kept.get(answered?)?;
-    let rest = if members.is_empty() { kept } else { members };
-    let mut list = vec![first.clone()];
-    list.extend(
-        rest.iter()
-            .filter(|address| !address.is_empty() && *address != first)
-            .cloned(),
-    );
-    let mut seen = std::collections::BTreeSet::new();
-    list.retain(|address| seen.insert(address.clone()));
+pub(crate) fn reorder(kept: &[String], answered: usize, members: &[String]) -> Option<Vec<String>> {
+    let mut list = vec![kept.get(answered)?.clone()];
+    for address in if members.is_empty() { kept } else { members } {
+        if !address.is_empty() && !list.contains(address) {
+            list.push(address.clone());
+        }
+    }
     (list != kept).then_some(list)
 }
 
@@ -196,23 +185,10 @@ fn replace(folder: &Path, name: &str, content: &[u8]) -> Result<(), Refusal> {
     write().map_err(|e| unwritable(&path, e))
 }
 
-fn unreadable(path: &Path, e: impl ToString) -> Refusal {
-    Refusal::new(
-        Code::Unreadable,
-        path.display().to_string(),
-        e.to_string(),
-        FOLDER,
-    )
-}
-
 /// A file of a context that cannot be written.
 pub(crate) fn unwritable(path: &Path, e: impl ToString) -> Refusal {
-    Refusal::new(
-        Code::Unwritable,
-        path.display().to_string(),
-        e.to_string(),
-        FOLDER,
-    )
+    let place = path.display().to_string();
+    Refusal::new(Code::Unwritable, place, e.to_string(), FOLDER)
 }
 
 #[cfg(test)]
@@ -260,11 +236,10 @@ mod tests {
     fn who_answered_comes_first_and_who_left_goes() {
         let list = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         for (kept, answered, members, want) in [
-            ("a b c", Some(1), "a b d", Some("b a d")),
-            ("a b", Some(0), "a b", None),
-            ("a b", None, "c", None),
-            ("a", Some(0), "", None),
-            ("a", Some(0), "b b", Some("a b")),
+            ("a b c", 1, "a b d", Some("b a d")),
+            ("a b", 0, "a b", None),
+            ("a", 0, "", None),
+            ("a", 0, "b b", Some("a b")),
         ] {
             assert_eq!(
                 reorder(&list(kept), answered, &list(members)),

@@ -8,17 +8,14 @@ use serde_json::json;
 use crate::app::App;
 use crate::context::{self, Context};
 use crate::output::{Filters, Listing, Row, text};
-use crate::refusal::{Exit, Refusal};
+use crate::refusal::Refusal;
 
 /// What can be done with contexts.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ContextVerb {
     /// Lists the contexts
     #[command(visible_alias = "list")]
-    Ls {
-        #[command(flatten)]
-        filters: Filters,
-    },
+    Ls(Filters),
     /// Chooses the context that is meant where none is named
     Use {
         /// The context
@@ -42,16 +39,15 @@ pub(crate) enum ContextVerb {
     },
 }
 
-pub(crate) fn run(verb: ContextVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) fn run(verb: ContextVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     let contexts = app.contexts();
     match verb {
-        ContextVerb::Ls { filters } => {
+        ContextVerb::Ls(filters) => {
             let current = contexts.current();
-            let now = text::now_ms();
             let mut rows = Vec::new();
             for name in contexts.names()? {
                 let context = contexts.find(Some(&name))?;
-                rows.push(row(&context, current.as_deref() == Some(&name), now));
+                rows.push(row(&context, current.as_deref() == Some(&name)));
             }
             let listing = Listing {
                 headers: &["NAME", "CURRENT", "CLUSTER", "MANAGERS", "CERTIFICATE ENDS"],
@@ -66,11 +62,9 @@ pub(crate) fn run(verb: ContextVerb, app: &mut App<'_>) -> Result<Exit, Refusal>
         }
         ContextVerb::Import { name, file } => {
             let context = contexts.create(&name)?;
-            if let Err(refusal) = context.import(&file) {
-                // The folder was made for this key alone.
-                let _ = contexts.remove(&name);
-                return Err(refusal);
-            }
+            context
+                .import(&file)
+                .inspect_err(|_| contexts.discard(&context))?;
             app.print(&format!("{name}\n"))?;
         }
         ContextVerb::Rm { names } => {
@@ -81,17 +75,16 @@ pub(crate) fn run(verb: ContextVerb, app: &mut App<'_>) -> Result<Exit, Refusal>
             }
         }
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 /// A context whose key cannot be read is listed all the same: it is the one to remove.
-fn row(context: &Context, current: bool, now: i64) -> Row {
+fn row(context: &Context, current: bool) -> Row {
     let managers = context.managers().unwrap_or_default();
-    let subject = context.subject();
-    let (cluster, ends) = match &subject {
-        Ok((cluster, ends)) => (cluster.to_string(), *ends),
-        Err(_) => (String::new(), 0),
-    };
+    let subject = context
+        .subject()
+        .map(|(cluster, ends)| (cluster.to_string(), ends));
+    let (cluster, ends) = subject.unwrap_or_default();
     Row {
         id: context.name.clone(),
         cells: vec![
@@ -99,7 +92,7 @@ fn row(context: &Context, current: bool, now: i64) -> Row {
             if current { "*" } else { "" }.into(),
             text::short(&cluster),
             managers.join(" "),
-            text::distance(ends, now),
+            text::from_now(ends),
         ],
         json: json!({
             "id": context.name, "name": context.name, "current": current, "cluster_id": cluster,

@@ -11,12 +11,13 @@ use bulkhead_proto::wire::exec_output::Message as Down;
 use bulkhead_proto::wire::{CopyFiles, EndOfInput, ExecCommand, ExecEnd, ExecInput, ExecStart};
 use clap::Args;
 use tokio::sync::mpsc;
-use tokio::task::{JoinError, JoinHandle, spawn_blocking};
+use tokio::task::spawn_blocking;
 
 use crate::app::App;
 use crate::connection::Connection;
-use crate::exec::{Stream, open, said};
-use crate::refusal::{Code, Exit, Refusal, from_status};
+use crate::exec::{Stream, next, open, said};
+use crate::new_file::folder_of;
+use crate::refusal::{Code, OrRefuse as _, Refusal};
 
 const PART_BYTES: usize = 32 << 10;
 const PARTS: usize = 8;
@@ -38,23 +39,18 @@ fn inside(text: &str) -> Option<(&str, &str)> {
     (!task.is_empty() && !task.contains('/')).then_some((task, path))
 }
 
-pub(crate) async fn run(cp: Cp, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(cp: Cp, app: &mut App<'_>) -> Result<(), Refusal> {
     let mut connection = app.connect()?;
     match (inside(&cp.source), inside(&cp.target)) {
         (Some((task, path)), None) => {
-            let start = of_task(task, Way::Out(path.to_owned()));
+            let start = start(task.to_owned(), String::new(), Way::Out(path.to_owned()));
             let target = PathBuf::from(&cp.target);
-            receive(app, &mut connection, start, move |archive| {
-                unpack(archive, &target)
-            })
-            .await
+            receive(app, &mut connection, start, move |it| unpack(it, &target)).await
         }
         (None, Some((task, path))) => {
             let source = PathBuf::from(&cp.source);
-            let wrong =
-                |e: io::Error| Refusal::new(Code::Unreadable, &cp.source, e.to_string(), "check the path");
-            std::fs::metadata(&source).map_err(wrong)?;
-            let start = of_task(task, Way::In(path.to_owned()));
+            std::fs::metadata(&source).or_unreadable(&source)?;
+            let start = start(task.to_owned(), String::new(), Way::In(path.to_owned()));
             send(app, &mut connection, start, move |archive| pack(archive, &source)).await
         }
         _ => {
@@ -65,21 +61,16 @@ pub(crate) async fn run(cp: Cp, app: &mut App<'_>) -> Result<Exit, Refusal> {
     }
 }
 
-fn of_task(task: &str, way: Way) -> ExecStart {
-    ExecStart {
-        task: task.to_owned(),
-        ..start(way)
-    }
-}
-
-/// What begins a copy.
-pub(crate) fn start(way: Way) -> ExecStart {
-    ExecStart {
-        command: Some(ExecCommand {
-            copy: Some(CopyFiles { way: Some(way) }),
-            ..Default::default()
-        }),
+/// The message that begins a copy to or from a task or a volume; the other name is empty.
+pub(crate) fn start(task: String, volume: String, way: Way) -> ExecStart {
+    let command = Some(ExecCommand {
+        copy: Some(CopyFiles { way: Some(way) }),
         ..Default::default()
+    });
+    ExecStart {
+        task,
+        volume,
+        command,
     }
 }
 
@@ -89,22 +80,16 @@ pub(crate) async fn receive(
     connection: &mut Connection,
     start: ExecStart,
     take: impl FnOnce(Incoming) -> io::Result<()> + Send + 'static,
-) -> Result<Exit, Refusal> {
+) -> Result<(), Refusal> {
     let place = place(&start);
     let (_up, mut outputs) = open(connection, &place, start).await?;
-    let (parts, incoming) = mpsc::channel(PARTS);
-    let taken = spawn_blocking(|| {
-        take(Incoming {
-            parts: incoming,
-            part: Vec::new(),
-        })
-    });
-    let end = follow(app, &mut outputs, &place, Some(parts)).await?;
-    let taken = joined(taken, &place).await?;
+    let (to, parts) = mpsc::channel(PARTS);
+    let part = Vec::new();
+    let taken = spawn_blocking(|| take(Incoming { parts, part }));
+    let end = follow(app, &mut outputs, &place, Some(to)).await?;
+    let taken = taken.await.or_refuse(Code::Internal, &place, "try again")?;
     finish(&end, &place)?;
-    let help = "choose another place here";
-    taken.map_err(|e| Refusal::new(Code::Unwritable, &place, e.to_string(), help))?;
-    Ok(Exit::Done)
+    taken.or_refuse(Code::Unwritable, &place, "choose another place here")
 }
 
 /// Has `give` write the archive that goes.
@@ -113,7 +98,7 @@ pub(crate) async fn send(
     connection: &mut Connection,
     start: ExecStart,
     give: impl FnOnce(Outgoing) -> io::Result<()> + Send + 'static,
-) -> Result<Exit, Refusal> {
+) -> Result<(), Refusal> {
     let place = place(&start);
     let (whole, mut outputs) = open(connection, &place, start).await?;
     let up = whole.clone(); // its end is the copy's, so it stays open until there is an answer
@@ -127,21 +112,13 @@ pub(crate) async fn send(
     });
     let end = follow(app, &mut outputs, &place, None).await?;
     drop(whole);
-    let given = joined(given, &place).await?;
+    let given = given.await.or_refuse(Code::Internal, &place, "try again")?;
     finish(&end, &place)?;
     match given {
-        // Who read it stops at the archive's end; what tools write after that is nobody's.
-        Err(e) if e.kind() != io::ErrorKind::BrokenPipe => {
-            let help = "check what is to be copied";
-            Err(Refusal::new(Code::Unreadable, &place, e.to_string(), help))
-        }
-        _ => Ok(Exit::Done),
+        // The reader stops at the end of the archive, and some tools write padding after it.
+        Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        given => given.or_refuse(Code::Unreadable, &place, "check what is to be copied"),
     }
-}
-
-async fn joined(work: JoinHandle<io::Result<()>>, place: &str) -> Result<io::Result<()>, Refusal> {
-    let failed = |e: JoinError| Refusal::new(Code::Internal, place, e.to_string(), "try again");
-    work.await.map_err(failed)
 }
 
 fn place(start: &ExecStart) -> String {
@@ -159,11 +136,7 @@ async fn follow(
     mut parts: Option<mpsc::Sender<Vec<u8>>>,
 ) -> Result<ExecEnd, Refusal> {
     loop {
-        let output = outputs
-            .message()
-            .await
-            .map_err(|status| from_status(&status, place))?;
-        match output.and_then(|it| it.message) {
+        match next(outputs.message().await, place)? {
             Some(Down::Output(bytes)) => {
                 if let Some(to) = &parts
                     && to.send(bytes).await.is_err()
@@ -185,14 +158,12 @@ async fn follow(
 }
 
 fn finish(end: &ExecEnd, place: &str) -> Result<(), Refusal> {
-    match crate::exec::code(end, place)? {
-        0 => Ok(()),
-        _ => {
-            let reason = "not everything was copied; what was left out stands above";
-            let help = "name a path that the task's user may read or write";
-            Err(Refusal::new(Code::Unreadable, place, reason, help))
-        }
+    if crate::exec::code(end, place)? == 0 {
+        return Ok(());
     }
+    let reason = "not everything was copied; what was left out stands above";
+    let help = "name a path that the task's user may read or write";
+    Err(Refusal::new(Code::Unreadable, place, reason, help))
 }
 
 /// An archive that comes. An empty part is its end: without one it was cut, and nothing is made of the half that came.
@@ -247,14 +218,8 @@ fn pack(archive: Outgoing, source: &Path) -> io::Result<()> {
 /// Unpacks one file or folder into the folder `target`, or as `target`. Nothing that is there is changed.
 fn unpack(incoming: Incoming, target: &Path) -> io::Result<()> {
     let into = target.is_dir();
-    let parent = match (into, target.parent()) {
-        (true, _) => target,
-        (false, Some(parent)) if !parent.as_os_str().is_empty() => parent,
-        (false, _) => Path::new("."),
-    };
-    let draft = tempfile::Builder::new()
-        .prefix(".bulkhead-cp")
-        .tempdir_in(parent)?;
+    let parent = if into { target } else { folder_of(target) };
+    let draft = tempfile::TempDir::with_prefix_in(".bulkhead-cp", parent)?;
     let mut archive = tar::Archive::new(incoming);
     for entry in archive.entries()? {
         let mut entry = entry?;
@@ -266,10 +231,9 @@ fn unpack(incoming: Incoming, target: &Path) -> io::Result<()> {
     }
     for item in std::fs::read_dir(draft.path())? {
         let item = item?;
-        let to = if into {
-            target.join(item.file_name())
-        } else {
-            target.to_owned()
+        let to = match into {
+            true => target.join(item.file_name()),
+            false => target.to_owned(),
         };
         if std::fs::symlink_metadata(&to).is_ok() {
             let why = format!("{} is there already", to.display());

@@ -1,15 +1,14 @@
 //! `events`: what changes in the cluster, as it changes.
 
-use bulkhead_proto::object::{KINDS, about, noun};
-use bulkhead_proto::text::printable;
-use bulkhead_proto::wire::{Event, Kind, Object, WatchRequest, event, object::Object as Any};
+use bulkhead_proto::object::{KINDS, KindOfObject, about};
+use bulkhead_proto::wire::{Event, Kind, WatchRequest, event, object::Object as Any};
 use clap::Args;
 use serde_json::json;
 
 use crate::app::App;
-use crate::connection::{Effect, Patience};
-use crate::output::{Format, json_line, text};
-use crate::refusal::{Code, Exit, Refusal};
+use crate::connection::Control;
+use crate::output::{Format, json_line, lines, text};
+use crate::refusal::{Code, Exit, OrRefuse as _, Refusal};
 use crate::task;
 
 /// Flags of `events`.
@@ -17,7 +16,7 @@ use crate::task;
 pub(crate) struct Events {
     /// Only what concerns these: node, ticket, secret, image, service, task, cluster
     #[arg(long, value_name = "KIND", value_parser = kind)]
-    kind: Vec<Kind>,
+    kind: Vec<KindOfObject>,
     /// Also what changed after this commit index, as far as it is kept
     #[arg(long, value_name = "INDEX", default_value_t = 0)]
     after: u64,
@@ -26,17 +25,15 @@ pub(crate) struct Events {
     no_follow: bool,
 }
 
-pub(crate) fn kind(text: &str) -> Result<Kind, String> {
-    let found = KINDS.iter().find(|it| it.noun == text);
-    found.map(|it| it.kind).ok_or_else(|| {
-        let names: Vec<&str> = KINDS.iter().map(|it| it.noun).collect();
-        format!("one of {}", names.join(", "))
-    })
+pub(crate) fn kind(text: &str) -> Result<KindOfObject, String> {
+    let names: Vec<&str> = KINDS.iter().map(|it| it.noun).collect();
+    let found = KINDS.iter().copied().find(|it| it.noun == text);
+    found.ok_or_else(|| format!("one of {}", names.join(", ")))
 }
 
 pub(crate) async fn run(events: Events, app: &mut App<'_>) -> Result<Exit, Refusal> {
     let mut connection = app.connect()?;
-    let kinds: Vec<i32> = events.kind.iter().map(|kind| *kind as i32).collect();
+    let kinds: Vec<i32> = events.kind.iter().map(|it| it.kind.into()).collect();
     let mut after = events.after;
     // The stream begins with an empty answer, and goes on for ever: this says where what is known now ends.
     let end = match events.no_follow {
@@ -49,95 +46,52 @@ pub(crate) async fn run(events: Events, app: &mut App<'_>) -> Result<Exit, Refus
             kinds: kinds.clone(),
             oldest: events.no_follow && after == 0,
         };
-        let mut stream = connection
-            .call(Effect::Read, Patience::default(), "events", async |mut c| {
-                c.watch(request.clone()).await
-            })
-            .await?;
+        let mut stream = connection.ask("events", request, Control::watch).await?;
         loop {
             let answer = tokio::select! {
                 biased;
                 _ = tokio::signal::ctrl_c() => return Ok(Exit::Interrupted),
                 answer = stream.message() => answer,
             };
-            match answer {
-                Ok(Some(answer)) => {
-                    after = after.max(answer.index);
-                    for event in &answer.events {
-                        show(app, event)?;
-                    }
-                    if answer.index >= end {
-                        return Ok(Exit::Done);
-                    }
-                }
-                // A manager that goes or falls behind ends its streams; the next one goes on where this one stopped.
-                Ok(None) | Err(_) => break,
+            // A manager that goes or falls behind ends its streams; the next one goes on where this one stopped.
+            let Ok(Some(answer)) = answer else { break };
+            after = after.max(answer.index);
+            for event in &answer.events {
+                let line = render(event, app.global.format.unwrap_or(Format::Table));
+                let line = line.ok_or("an event of no known kind");
+                app.print(&line.or_refuse(Code::Unsupported, "events", "update this program")?)?;
+            }
+            if answer.index >= end {
+                return Ok(Exit::Done);
             }
         }
         tokio::time::sleep(crate::wait::POLL).await;
     }
 }
 
-fn show(app: &mut App<'_>, event: &Event) -> Result<(), Refusal> {
-    let text = render(event, app.global.format.unwrap_or(Format::Table)).ok_or_else(|| {
-        Refusal::new(
-            Code::Unsupported,
-            "events",
-            "an event of no known kind",
-            "update this program",
-        )
-    })?;
-    app.print(&text)
-}
-
-/// One event as a line.
+/// One event as a line; nothing for an object of an unknown kind.
 fn render(event: &Event, format: Format) -> Option<String> {
-    let (action, kind, id, name, detail) = match event.change.as_ref()? {
+    let (action, kind, id, object) = match event.change.as_ref()? {
         event::Change::Put(object) => {
-            let (kind, id, name, new, detail) = describe(object)?;
-            (if new { "created" } else { "changed" }, kind, id, name, detail)
+            let object = object.object.as_ref()?;
+            let is_new = object.meta().is_some_and(|it| it.version == it.created_index);
+            let action = if is_new { "created" } else { "changed" };
+            (action, object.kind(), object.id(), Some(object))
         }
-        event::Change::Deleted(reference) => (
-            "removed",
-            about(reference.kind(), false)?.noun,
-            text::id(&reference.id),
-            String::new(),
-            String::new(),
-        ),
+        event::Change::Deleted(gone) => ("removed", gone.kind(), &*gone.id, None),
     };
+    let name = object.filter(|_| kind != Kind::Cluster).and_then(Any::name);
+    let (name, detail) = (name.unwrap_or_default(), object.map(detail).unwrap_or_default());
+    let (kind, id) = (about(kind, false)?.noun, text::id(id));
     if format != Format::Table {
-        let value = json!({
+        return Some(json_line(&json!({
             "index": event.index, "at": text::time(event.at), "actor": event.actor,
             "action": action, "kind": kind, "id": id, "name": name, "detail": detail,
-        });
-        return Some(json_line(&value));
+        })));
     }
-    let at = text::time(event.at);
-    let words = [
-        at.as_str().unwrap_or("-"),
-        kind,
-        &text::short(&id),
-        &name,
-        action,
-        &detail,
-    ];
-    let words: Vec<&str> = words.into_iter().filter(|word| !word.is_empty()).collect();
-    let line = format!("{} (by {})", words.join(" "), event.actor);
-    Some(format!("{}\n", printable(&line)))
-}
-
-/// Kind, id, name, whether it is new, and what is worth saying.
-fn describe(object: &Object) -> Option<(&'static str, String, String, bool, String)> {
-    let object = object.object.as_ref()?;
-    let name = match object {
-        Any::Cluster(_) => "",
-        other => other.name().unwrap_or_default(),
-    };
-    let new = object
-        .meta()
-        .is_some_and(|meta| meta.version == meta.created_index);
-    let (kind, id) = (noun(object.kind()), text::id(object.id()));
-    Some((kind, id, name.to_owned(), new, detail(object)))
+    let (at, id) = (text::date(event.at), text::short(&id));
+    let words = text::joined(&[&at, kind, &id, name, action, &detail], " ");
+    Some(lines(&[format!("{words} (by {})", event.actor)]))
 }
 
 fn detail(object: &Any) -> String {
@@ -157,7 +111,7 @@ fn detail(object: &Any) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bulkhead_proto::wire::{Meta, ObjectRef, Secret};
+    use bulkhead_proto::wire::{Meta, Object, ObjectRef, Secret};
 
     #[test]
     fn an_event_says_what_when_and_who() {

@@ -12,6 +12,7 @@ use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 
 use crate::app::App;
 use crate::command::variable;
@@ -89,8 +90,8 @@ pub(crate) async fn run(exec: Exec, app: &mut App<'_>) -> Result<Exit, Refusal> 
         volume: String::new(),
     };
     let (up, mut outputs) = open(&mut app.connect()?, &place, start).await?;
-    let raw = terminal.map(|_| Raw::begin()).transpose()?;
-    let mut resized = signal(SignalKind::window_change()).map_err(|error| unheard(&error))?;
+    let raw = terminal.map(|_| Raw::begin()).transpose().map_err(unheard)?;
+    let mut resized = signal(SignalKind::window_change()).map_err(unheard)?;
     read_stdin(up.clone());
     let end = loop {
         let output = tokio::select! {
@@ -103,10 +104,7 @@ pub(crate) async fn run(exec: Exec, app: &mut App<'_>) -> Result<Exit, Refusal> 
                 continue;
             }
         };
-        let written = match output
-            .map_err(|status| from_status(&status, &place))?
-            .and_then(|it| it.message)
-        {
+        let written = match next(output, &place)? {
             Some(Down::Output(bytes)) => app.out.write_all(&bytes).and_then(|()| app.out.flush()),
             Some(Down::ErrorOutput(bytes)) => app.err.write_all(&bytes).and_then(|()| app.err.flush()),
             Some(Down::End(end)) => break end,
@@ -124,6 +122,12 @@ pub(crate) async fn run(exec: Exec, app: &mut App<'_>) -> Result<Exit, Refusal> 
     drop(raw);
     app.program_ended = Some(code(&end, &place)?);
     Ok(Exit::Done)
+}
+
+/// The message that came from a program's stream; nothing at its end.
+pub(crate) fn next(output: Result<Option<ExecOutput>, Status>, place: &str) -> Result<Option<Down>, Refusal> {
+    let output = output.map_err(|status| from_status(&status, place))?;
+    Ok(output.and_then(|it| it.message))
 }
 
 /// What a program writes, as it comes.
@@ -154,12 +158,10 @@ pub(crate) fn code(end: &ExecEnd, place: &str) -> Result<u8, Refusal> {
     if let Some(code) = code.and_then(|code| u8::try_from(code).ok()) {
         return Ok(code);
     }
+    let help = "name a program that the task's image has, by its path or as its PATH finds it";
     let (reason, help) = match end.error.as_str() {
         "" => ("the connection ended before the program did", "try again"),
-        reason => (
-            reason,
-            "name a program that the task's image has, by its path or as its PATH finds it",
-        ),
+        reason => (reason, help),
     };
     Err(Refusal::new(Code::NotExecuted, place, reason, help))
 }
@@ -183,7 +185,7 @@ pub(crate) fn said(message: Up) -> ExecInput {
     }
 }
 
-fn unheard(error: &std::io::Error) -> Refusal {
+fn unheard(error: std::io::Error) -> Refusal {
     let help = "try again with --no-terminal";
     Refusal::new(Code::Internal, "terminal", error.to_string(), help)
 }
@@ -192,13 +194,11 @@ fn unheard(error: &std::io::Error) -> Refusal {
 struct Raw(Termios);
 
 impl Raw {
-    fn begin() -> Result<Self, Refusal> {
-        let stdin = std::io::stdin();
-        let failed = |error: nix::Error| unheard(&error.into());
-        let before = tcgetattr(&stdin).map_err(failed)?;
+    fn begin() -> std::io::Result<Self> {
+        let before = tcgetattr(std::io::stdin())?;
         let mut raw = before.clone();
         cfmakeraw(&mut raw);
-        tcsetattr(&stdin, SetArg::TCSADRAIN, &raw).map_err(failed)?;
+        tcsetattr(std::io::stdin(), SetArg::TCSADRAIN, &raw)?;
         Ok(Self(before))
     }
 }

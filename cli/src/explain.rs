@@ -1,15 +1,12 @@
 //! `explain`: for each node every filter that refuses, and the nearest fix.
 
-use std::fmt::Write as _;
-
-use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{CallVerdict, ExplainRequest, ExplainResponse, Task};
 use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::connection::Control;
 use crate::noun::Shown as _;
-use crate::output::{table, text};
+use crate::output::{lines, table, text};
 use crate::policy;
 use crate::refusal::Refusal;
 use crate::service::value::called;
@@ -17,10 +14,9 @@ use crate::task;
 
 /// Explains a service or a task; the other is empty.
 pub(crate) async fn run(app: &mut App<'_>, service: String, task: String) -> Result<(), Refusal> {
-    let place = if service.is_empty() {
-        format!("task {task}")
-    } else {
-        format!("service {service}")
+    let place = match service.is_empty() {
+        true => format!("task {task}"),
+        false => format!("service {service}"),
     };
     let request = ExplainRequest { service, task };
     let answer = app.connect()?.ask(&place, request, Control::explain).await?;
@@ -29,89 +25,56 @@ pub(crate) async fn run(app: &mut App<'_>, service: String, task: String) -> Res
 
 /// The explanation for people: a verdict, the table, the fix.
 pub(crate) fn people(answer: &ExplainResponse) -> String {
-    let mut out = String::new();
     let verdict = match (answer.placeable, answer.ever) {
         (true, _) => "one more replica could be placed now",
         (false, true) => "no node can take it now; one could once it is free",
         (false, false) => "no node can ever take it as things stand",
     };
-    // Writing to a string cannot fail.
-    let _ = writeln!(out, "{}: {verdict}", printable(&answer.subject));
-    for pending in &answer.pending {
-        let _ = writeln!(
-            out,
-            "{} is pending: {}",
-            task::title(pending),
-            printable(&task::reason(pending))
-        );
+    let mut above = vec![format!("{}: {verdict}", answer.subject)];
+    for it in &answer.pending {
+        above.push(format!("{} is pending: {}", task::title(it), task::reason(it)));
     }
-    out.push_str(&grid(answer));
-    for call in &answer.calls {
-        let place = called(&call.service, call.port);
-        let only = permissions(call);
-        let _ = match (call.refusal.as_str(), call.fix.as_str()) {
-            ("", _) if call.answering == 1 => writeln!(out, "calls {place}: one replica answers{only}"),
-            ("", _) => writeln!(out, "calls {place}: {} replicas answer{only}", call.answering),
-            (why, "") => writeln!(out, "calls {place}: refused, {}", printable(why)),
-            (why, fix) => writeln!(
-                out,
-                "calls {place}: refused, {}; to let it: {}",
-                printable(why),
-                printable(fix)
-            ),
-        };
-    }
+    let mut below: Vec<String> = answer.calls.iter().map(call).collect();
     if !answer.nearest_fix.is_empty() {
-        let _ = writeln!(out, "nearest fix: {}", printable(&answer.nearest_fix));
+        below.push(format!("nearest fix: {}", answer.nearest_fix));
     }
-    out
+    lines(&above) + &grid(answer) + &lines(&below)
 }
 
-/// What of a service its policy lets the caller ask for; nothing where it may say anything.
-fn permissions(call: &CallVerdict) -> String {
+/// Whether the service can call another one, and what the policy there lets it ask for.
+fn call(call: &CallVerdict) -> String {
+    let place = called(&call.service, call.port);
     let all = call.permissions.iter();
-    let all: Vec<_> = all
-        .map(|it| format!("{} {}", it.method, printable(&it.resource)))
-        .collect();
-    match all.is_empty() {
+    let all: Vec<_> = all.map(|it| format!("{} {}", it.method, it.resource)).collect();
+    let only = match all.is_empty() {
         true => String::new(),
         false => format!(", to {} only", all.join(", ")),
+    };
+    match (call.refusal.as_str(), call.fix.as_str()) {
+        ("", _) if call.answering == 1 => format!("calls {place}: one replica answers{only}"),
+        ("", _) => format!("calls {place}: {} replicas answer{only}", call.answering),
+        (why, "") => format!("calls {place}: refused, {why}"),
+        (why, fix) => format!("calls {place}: refused, {why}; to let it: {fix}"),
     }
 }
 
 /// Node × reason.
 pub(crate) fn grid(answer: &ExplainResponse) -> String {
-    let mut rows: Vec<Vec<String>> = Vec::new();
+    let mut rows = Vec::new();
+    let mut add = |cells: [&str; 4]| rows.push(cells.map(str::to_owned).to_vec());
     for node in &answer.nodes {
         if node.refusals.is_empty() {
-            rows.push(vec![
-                node.node_name.clone(),
-                "-".into(),
-                "fits".into(),
-                String::new(),
-            ]);
+            add([&node.node_name, "-", "fits", ""]);
         }
         for (at, refusal) in node.refusals.iter().enumerate() {
-            let name = if at == 0 {
-                node.node_name.clone()
-            } else {
-                String::new()
-            };
-            rows.push(vec![
-                name,
-                refusal.filter.clone(),
-                refusal.reason.clone(),
-                refusal.fix.clone(),
-            ]);
+            let name = if at == 0 { &node.node_name } else { "" };
+            add([name, &refusal.filter, &refusal.reason, &refusal.fix]);
         }
     }
     if rows.is_empty() {
         return "there is no worker\n".into();
     }
-    table(
-        &["NODE", "FILTER", "REASON", "FIX"],
-        rows.iter().map(Vec::as_slice),
-    )
+    table(&["NODE", "FILTER", "REASON", "FIX"], rows)
 }
 
 fn json(answer: &ExplainResponse) -> Value {

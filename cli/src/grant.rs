@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::connection::Control;
-use crate::noun::{self, Shown};
+use crate::noun::{self, Known, Shown};
 use crate::output::{Filters, text};
 use crate::quantity;
-use crate::refusal::{Code, Exit, Refusal};
+use crate::refusal::{Code, Refusal};
 
 /// What can be done with grants.
 #[derive(Debug, Subcommand)]
@@ -27,10 +27,7 @@ pub(crate) enum GrantVerb {
     Create(Create),
     /// Lists the grants, and who makes use of them
     #[command(visible_alias = "list")]
-    Ls {
-        #[command(flatten)]
-        filters: Filters,
-    },
+    Ls(Filters),
     /// Shows grants whole
     Inspect {
         /// Ids, of which the first 12 characters will do
@@ -92,42 +89,42 @@ fn lifetime(text: &str) -> Result<Duration, String> {
     }
 }
 
-pub(crate) async fn run(verb: GrantVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(verb: GrantVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     match verb {
-        GrantVerb::Create(asked) => {
-            let host_network = matches!(asked.what, What::HostNetwork);
-            let path = asked.path.unwrap_or_default();
-            if path.is_empty() != host_network || matches!(asked.what, What::Device) != is_device(&path) {
-                let reason = "folders and devices have a path, those of devices begin with /dev/, and the network has none";
-                let help = "write host-folder /srv/media, device /dev/ttyUSB0, or host-network";
-                return Err(Refusal::new(Code::BadField, "grant", reason, help));
-            }
-            let request = CreateGrantRequest {
-                request_id: text::new_id().to_vec(),
-                node: asked.node.unwrap_or_default(),
-                ttl_ms: asked
-                    .ttl
-                    .map_or(0, |it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)),
-                grant: Some(Grant {
-                    id: text::new_id().to_vec(),
-                    host_folder: path,
-                    host_network,
-                    read_only: asked.read_only,
-                    stack: asked.stack.unwrap_or_default(),
-                    service: asked.service.unwrap_or_default(),
-                    reason: asked.reason,
-                    ..Grant::default()
-                }),
-            };
-            let mut connection = app.connect()?;
-            let answer = connection.change("grant", request, Control::create_grant).await?;
-            app.print(&format!("{}\n", text::id(&answer.id)))?;
-        }
-        GrantVerb::Ls { filters } => noun::ls::<Grant>(app, &filters).await?,
-        GrantVerb::Inspect { grants } => noun::inspect::<Grant>(app, &grants).await?,
-        GrantVerb::Rm { grants } => noun::rm(app, Grant::ABOUT, &grants, false, noun::id).await?,
+        GrantVerb::Create(asked) => create(asked, app).await,
+        GrantVerb::Ls(filters) => noun::ls::<Grant>(app, &filters).await,
+        GrantVerb::Inspect { grants } => noun::inspect::<Grant>(app, &grants).await,
+        GrantVerb::Rm { grants } => noun::rm(app, Grant::ABOUT, &grants, false, Known::ById).await,
     }
-    Ok(Exit::Done)
+}
+
+async fn create(asked: Create, app: &mut App<'_>) -> Result<(), Refusal> {
+    let host_network = matches!(asked.what, What::HostNetwork);
+    let path = asked.path.unwrap_or_default();
+    if path.is_empty() != host_network || matches!(asked.what, What::Device) != is_device(&path) {
+        let reason =
+            "folders and devices have a path, those of devices begin with /dev/, and the network has none";
+        let help = "write host-folder /srv/media, device /dev/ttyUSB0, or host-network";
+        return Err(Refusal::new(Code::BadField, "grant", reason, help));
+    }
+    let request = CreateGrantRequest {
+        request_id: text::new_id().to_vec(),
+        node: asked.node.unwrap_or_default(),
+        ttl_ms: asked.ttl.map_or(0, quantity::in_millis),
+        grant: Some(Grant {
+            id: text::new_id().to_vec(),
+            host_folder: path,
+            host_network,
+            read_only: asked.read_only,
+            stack: asked.stack.unwrap_or_default(),
+            service: asked.service.unwrap_or_default(),
+            reason: asked.reason,
+            ..Grant::default()
+        }),
+    };
+    let mut connection = app.connect()?;
+    let answer = connection.change("grant", request, Control::create_grant).await?;
+    app.print_id(&answer.id)
 }
 
 impl Shown for Grant {
@@ -152,14 +149,13 @@ impl Shown for Grant {
                 (false, true) => "a node that is gone".to_owned(),
                 (false, false) => more.node_name.clone(),
             },
-            text::distance(self.ends_at, text::now_ms()),
+            text::from_now(self.ends_at),
             text::or_dash(&more.services.join(" ")),
             text::or_dash(&self.reason),
         ]
     }
 
     fn json(&self, more: &Listed) -> Value {
-        let meta = self.meta.clone().unwrap_or_default();
         json!({
             "id": text::id(&self.id),
             "host_folder": self.host_folder,
@@ -171,8 +167,8 @@ impl Shown for Grant {
             "reason": self.reason,
             "ends_at": text::time(self.ends_at),
             "services": more.services,
-            "created_at": text::time(meta.created_at),
-            "created_by": meta.last_actor,
+            "created_at": text::time(noun::created_at(self)),
+            "created_by": noun::updated_by(self),
         })
     }
 }

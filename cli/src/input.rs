@@ -4,9 +4,10 @@ use std::fs::File;
 use std::io::{Error, ErrorKind, Read, Result as IoResult};
 use std::path::Path;
 
+use bulkhead_proto::limits::CHUNK_BYTES;
 use zeroize::Zeroizing;
 
-use crate::refusal::{Code, Refusal};
+use crate::refusal::{Code, OrRefuse as _, Refusal};
 
 /// What to do about most files that cannot be read.
 pub(crate) const CHECK: &str = "check the path";
@@ -45,23 +46,19 @@ pub(crate) fn read(path: &Path, most: usize, help: &str) -> Result<Input, Refusa
     let mut bytes = Zeroizing::new(Vec::with_capacity(most + 1));
     let read = open(path).and_then(|from| from.take(most as u64 + 1).read_to_end(&mut bytes));
     let place = place(path);
-    match read {
-        Ok(_) => Ok(Input { place, bytes }),
-        Err(error) => Err(Refusal::new(Code::Unreadable, place, error.to_string(), help)),
-    }
+    read.or_refuse(Code::Unreadable, &place, help)?;
+    Ok(Input { place, bytes })
 }
 
 /// What is in a file that is no secret. A longer one is an error, and never half read.
 pub(crate) fn content(path: &Path, most: usize) -> IoResult<Vec<u8>> {
     let mut content = Vec::new();
     open(path)?.take(most as u64 + 1).read_to_end(&mut content)?;
-    match content.len() > most {
-        true => Err(Error::new(
-            ErrorKind::FileTooLarge,
-            format!("it has more than {most} bytes"),
-        )),
-        false => Ok(content),
+    if content.len() > most {
+        let why = format!("it has more than {most} bytes");
+        return Err(Error::new(ErrorKind::FileTooLarge, why));
     }
+    Ok(content)
 }
 
 /// The same of a file without which the command ends.
@@ -72,6 +69,15 @@ pub(crate) fn needed(path: &Path, most: usize) -> Result<Vec<u8>, Refusal> {
             _ => Code::Unreadable,
         };
         Refusal::new(code, place(path), error.to_string(), CHECK)
+    })
+}
+
+/// The content of a reader in pieces that fit a message. A read error ends it early, and the receiver sees that it is too short.
+pub(crate) fn chunks(mut from: impl Read) -> impl Iterator<Item = Vec<u8>> {
+    std::iter::from_fn(move || {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        let read = from.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
+        (read.ok()? > 0).then_some(chunk)
     })
 }
 

@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 
 use bulkhead_cli::command::{CommandLine, run};
-use bulkhead_cli::environment::Environment;
 use clap::Parser;
 
 /// Memory is wiped when it is freed: a secret passes through buffers of TLS, HTTP/2 and protobuf that no type of ours owns.
@@ -18,7 +17,7 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     let (mut out, mut err) = (std::io::stdout().lock(), std::io::stderr().lock());
-    match run(&CommandLine::parse, Environment::of_process(), &mut out, &mut err) {
+    match run(&CommandLine::parse, &mut out, &mut err) {
         Ok(code) => code,
         Err(refusal) => {
             drop(err);

@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::field;
-use crate::noun::{self, Shown};
+use crate::noun::{self, Known, Named, Shown};
 use crate::output::{Filters, text};
-use crate::refusal::{Exit, Refusal};
+use crate::refusal::Refusal;
 use crate::secret::name;
 
 /// What can be done with networks.
@@ -36,26 +36,15 @@ pub(crate) enum NetworkVerb {
     },
     /// Lists the networks, and who is in them
     #[command(visible_alias = "list")]
-    Ls {
-        #[command(flatten)]
-        filters: Filters,
-    },
+    Ls(Filters),
     /// Shows networks whole
-    Inspect {
-        /// Names or ids, of which the first 12 characters will do
-        #[arg(required = true, value_name = "NETWORK")]
-        networks: Vec<String>,
-    },
+    Inspect(Named<Network>),
     /// Removes networks that no service is in
     #[command(visible_alias = "remove")]
-    Rm {
-        /// Names or ids, of which the first 12 characters will do
-        #[arg(required = true, value_name = "NETWORK")]
-        networks: Vec<String>,
-    },
+    Rm(Named<Network>),
 }
 
-pub(crate) async fn run(verb: NetworkVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(verb: NetworkVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     match verb {
         NetworkVerb::Create { name, label, .. } => {
             let network = Network {
@@ -65,15 +54,12 @@ pub(crate) async fn run(verb: NetworkVerb, app: &mut App<'_>) -> Result<Exit, Re
                 ..Default::default()
             };
             let id = app.connect()?.create(network).await?;
-            app.print(&format!("{}\n", text::id(&id)))?;
+            app.print_id(&id)
         }
-        NetworkVerb::Ls { filters } => noun::ls::<Network>(app, &filters).await?,
-        NetworkVerb::Inspect { networks } => noun::inspect::<Network>(app, &networks).await?,
-        NetworkVerb::Rm { networks } => {
-            noun::rm(app, Network::ABOUT, &networks, false, noun::name).await?;
-        }
+        NetworkVerb::Ls(filters) => noun::ls::<Network>(app, &filters).await,
+        NetworkVerb::Inspect(it) => noun::inspect::<Network>(app, &it.selectors).await,
+        NetworkVerb::Rm(it) => noun::rm(app, Network::ABOUT, &it.selectors, false, Known::ByName).await,
     }
-    Ok(Exit::Done)
 }
 
 impl Shown for Network {
@@ -81,23 +67,12 @@ impl Shown for Network {
     const KEYS: &'static [&'static str] = &["id", "name", "stack"];
 
     fn cells(&self, more: &Listed, app: &App<'_>) -> Vec<String> {
-        vec![
-            app.id_cell(&text::id(&self.id)),
-            self.name.clone(),
-            more.services.join(" "),
-        ]
+        let id = app.id_cell(&text::id(&self.id));
+        vec![id, self.name.clone(), more.services.join(" ")]
     }
 
     fn json(&self, more: &Listed) -> Value {
-        let meta = self.meta.clone().unwrap_or_default();
-        json!({
-            "id": text::id(&self.id),
-            "name": self.name,
-            "stack": self.stack,
-            "labels": text::labels(&self.labels),
-            "services": more.services,
-            "created_at": text::time(meta.created_at),
-            "updated_by": meta.last_actor,
-        })
+        let own = json!({ "stack": self.stack, "services": more.services });
+        noun::labelled(self, &self.name, &self.labels, own)
     }
 }

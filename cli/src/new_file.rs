@@ -9,12 +9,15 @@ use crate::refusal::{Code, Refusal};
 /// Makes a file that is not there yet, mode 0600. Called before what it is to hold is made, so that this cannot be lost
 /// for want of a place.
 pub(crate) fn claim(path: &Path) -> Result<File, Refusal> {
-    OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)
-        .map_err(|error| unwritable(path, &error))
+    let mut options = OpenOptions::new();
+    options.write(true).create_new(true).mode(0o600);
+    options.open(path).map_err(|error| unwritable(path, &error))
+}
+
+/// The folder that a path is in.
+pub(crate) fn folder_of(path: &Path) -> &Path {
+    let parent = path.parent().filter(|it| !it.as_os_str().is_empty());
+    parent.unwrap_or(Path::new("."))
 }
 
 /// A file that cannot be written.

@@ -2,25 +2,28 @@
 
 mod role;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bulkhead_identity::seam::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
-    Availability, ClusterStatus, GetExposureRequest, Kind, Label, ListRequest, Listed, Node, NodeChange,
-    NodeRequest, NodeStatus, RemoveRequest, Role, Secret, Task, TaskState, Ticket, UpdateNodeRequest,
-    Waiting,
+    self, Availability, ClusterStatus, ExposedSecret, GetExposureRequest, Kind, Label, ListRequest, Listed,
+    Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Role, Secret, Task, TaskState, Ticket,
+    UpdateNodeRequest,
 };
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::app::App;
-use crate::connection::{Connection, Control, removal};
+use crate::connection::{Connection, Control, Patience, removal};
 use crate::field;
+use crate::noun::{self, Named};
 use crate::output::{Filters, Format, Listing, Row, text};
-use crate::refusal::{Exit, Refusal};
+use crate::refusal::Refusal;
 use crate::secret;
 use crate::task;
-use crate::wait::{self, Patience};
+use crate::wait::{self, Waiting};
 
 /// The name of what a worker tells of a feature that its machine lacks.
 const FALLBACK: &str = "fallback";
@@ -30,10 +33,7 @@ const FALLBACK: &str = "fallback";
 pub(crate) enum NodeVerb {
     /// Lists the nodes
     #[command(visible_alias = "list")]
-    Ls {
-        #[command(flatten)]
-        filters: Filters,
-    },
+    Ls(Filters),
     /// Lists the tasks of nodes, ended ones too
     Ps {
         /// Names or ids, of which the first 12 characters will do
@@ -53,39 +53,22 @@ pub(crate) enum NodeVerb {
     },
     /// Changes a node's labels, or clears the alarm about a manager's clone
     Update(Update),
-    /// Takes the tasks off nodes and gives them no new ones
-    Drain {
-        #[command(flatten)]
-        which: Which,
-        /// Does not wait until the tasks are gone
-        #[arg(short, long)]
-        detach: bool,
-        #[command(flatten)]
-        patience: Patience,
-    },
+    /// Takes the tasks off nodes, gives them no new ones, and waits until the tasks are gone
+    Drain(Waited),
     /// Gives nodes no new tasks
-    Pause(Which),
+    Pause(Named<Node>),
     /// Gives nodes tasks again
-    Activate(Which),
+    Activate(Named<Node>),
     /// Cuts off nodes that are not trusted any more, and lists the secrets that they held
     Quarantine {
         #[command(flatten)]
-        which: Which,
+        which: Named<Node>,
         /// Even a manager of the quorum that is lost for good
         #[arg(long)]
         force: bool,
     },
-    /// Makes managers of standbys
-    Promote {
-        /// Names or ids, of which the first 12 characters will do
-        #[arg(required = true, value_name = "NODE")]
-        nodes: Vec<String>,
-        /// Does not wait until they vote
-        #[arg(short, long)]
-        detach: bool,
-        #[command(flatten)]
-        patience: Patience,
-    },
+    /// Makes managers of standbys, and waits until they vote
+    Promote(Waited),
     /// Makes a standby of a manager, and renews the key ring and the root that it could open
     Demote {
         /// Name or id, of which the first 12 characters will do
@@ -93,29 +76,18 @@ pub(crate) enum NodeVerb {
         /// Renews nothing: the machine is trusted to keep no copy of what it could open
         #[arg(long)]
         clean: bool,
-        /// Does not wait until it is one
-        #[arg(short, long)]
-        detach: bool,
         #[command(flatten)]
-        patience: Patience,
+        waiting: Waiting,
     },
     /// Lets in who waits with a ticket that asks for approval
-    Approve {
-        /// Names, ids or keys that 'node ls' shows as waiting; 12 characters of an id or key will do
-        #[arg(required = true, value_name = "NODE")]
-        nodes: Vec<String>,
-    },
+    Approve(Applicants),
     /// Turns away who waits with a ticket that asks for approval
-    Reject {
-        /// Names, ids or keys that 'node ls' shows as waiting; 12 characters of an id or key will do
-        #[arg(required = true, value_name = "NODE")]
-        nodes: Vec<String>,
-    },
+    Reject(Applicants),
     /// Removes nodes from the cluster for ever
     #[command(visible_alias = "remove")]
     Rm {
         #[command(flatten)]
-        which: Which,
+        which: Named<Node>,
         /// Even a node that is ready
         #[arg(long)]
         force: bool,
@@ -125,10 +97,19 @@ pub(crate) enum NodeVerb {
     },
 }
 
-/// One or several nodes.
+/// Nodes whose change takes a while.
 #[derive(Debug, Args)]
-pub(crate) struct Which {
-    /// Names or ids, of which the first 12 characters will do
+pub(crate) struct Waited {
+    #[command(flatten)]
+    which: Named<Node>,
+    #[command(flatten)]
+    waiting: Waiting,
+}
+
+/// Machines that wait for approval.
+#[derive(Debug, Args)]
+pub(crate) struct Applicants {
+    /// Names, ids or keys that 'node ls' shows as waiting; 12 characters of an id or key will do
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
 }
@@ -161,9 +142,10 @@ fn availability(text: &str) -> Result<Availability, String> {
     }
 }
 
-pub(crate) async fn run(verb: NodeVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(verb: NodeVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     match verb {
-        NodeVerb::Ls { filters } => ls(app, &filters).await?,
+        NodeVerb::Ls(filters) => ls(app, &filters).await,
+        NodeVerb::Ps { nodes, filters } => task::of_nodes(app, nodes, &filters).await,
         NodeVerb::Inspect { nodes, exposure } => {
             let mut connection = app.connect()?;
             let status = connection.status().await?;
@@ -171,67 +153,42 @@ pub(crate) async fn run(verb: NodeVerb, app: &mut App<'_>) -> Result<Exit, Refus
             for selector in &nodes {
                 let mut node = json(&connection.get(selector).await?, &status);
                 if exposure {
-                    let request = GetExposureRequest {
-                        node: selector.clone(),
-                        ..Default::default()
-                    };
-                    let exposed =
-                        secret::exposure(&mut connection, &format!("node {selector}"), request).await?;
-                    node["exposure"] = exposed.secrets.iter().map(secret::exposed_json).collect();
+                    let held = held_secrets(&mut connection, selector).await?;
+                    node["exposure"] = held.iter().map(secret::exposed_json).collect();
                 }
                 found.push(node);
             }
-            app.inspect(&found)?;
+            app.inspect(&found)
         }
         NodeVerb::Update(update) => {
             let request = UpdateNodeRequest {
-                selector: update.node,
                 availability: update.availability.unwrap_or_default().into(),
                 label_add: update.label_add,
                 label_rm: update.label_rm,
                 clear_alarm: update.clear_alarm,
                 ..Default::default()
             };
-            change(app, request).await?;
+            change(app, &[update.node], request).await
         }
-        NodeVerb::Drain {
-            which,
-            detach,
-            patience,
-        } => {
-            set(app, &which, Availability::Drain).await?;
-            if !detach {
-                return drained(app, &which.nodes, patience).await;
-            }
-        }
-        NodeVerb::Pause(which) => set(app, &which, Availability::Pause).await?,
-        NodeVerb::Ps { nodes, filters } => task::of_nodes(app, nodes, &filters).await?,
-        NodeVerb::Activate(which) => set(app, &which, Availability::Active).await?,
-        NodeVerb::Quarantine { which, force } => {
-            app.confirm(&format!("Cut off {} for ever?", which.nodes.join(", ")))?;
-            for selector in which.nodes {
-                quarantine(app, selector, force).await?;
-            }
-        }
-        NodeVerb::Promote {
-            nodes,
-            detach,
-            patience,
-        } => return role::promote(app, nodes, detach, patience).await,
-        NodeVerb::Demote {
-            node,
-            clean,
-            detach,
-            patience,
-        } => return role::demote(app, node, clean, detach, patience).await,
-        NodeVerb::Approve { nodes } => judge(app, nodes, NodeChange::Approve).await?,
-        NodeVerb::Reject { nodes } => judge(app, nodes, NodeChange::Reject).await?,
-        NodeVerb::Rm { which, force, clean } => {
-            app.confirm(&format!("Remove {} for ever?", which.nodes.join(", ")))?;
-            remove(app, which.nodes, force, clean).await?;
-        }
+        NodeVerb::Drain(options) => drain(app, options).await,
+        NodeVerb::Pause(which) => change(app, &which.selectors, making(Availability::Pause)).await,
+        NodeVerb::Activate(which) => change(app, &which.selectors, making(Availability::Active)).await,
+        NodeVerb::Quarantine { which, force } => quarantine(app, which.selectors, force).await,
+        NodeVerb::Promote(it) => role::promote(app, it.which.selectors, it.waiting).await,
+        NodeVerb::Demote { node, clean, waiting } => role::demote(app, node, clean, waiting).await,
+        NodeVerb::Approve(it) => judge(app, it.nodes, NodeChange::Approve).await,
+        NodeVerb::Reject(it) => judge(app, it.nodes, NodeChange::Reject).await,
+        NodeVerb::Rm { which, force, clean } => remove(app, which.selectors, force, clean).await,
     }
-    Ok(Exit::Done)
+}
+
+/// The secrets that a node holds or held.
+async fn held_secrets(connection: &mut Connection, node: &str) -> Result<Vec<ExposedSecret>, Refusal> {
+    let place = format!("node {node}");
+    let (node, secret) = (node.to_owned(), String::new());
+    let request = GetExposureRequest { node, secret };
+    let exposure = connection.ask(&place, request, Control::get_exposure).await?;
+    Ok(exposure.secrets)
 }
 
 /// A manager could open everything: what the cluster does about that, and what is left to do.
@@ -242,11 +199,10 @@ async fn exposed_by_manager(connection: &mut Connection, app: &mut App<'_>) -> R
     );
     app.say("('bulkhead cluster status' and 'bulkhead cluster ca status' show how far)");
     let secrets: Vec<Secret> = connection.all().await?;
-    let names: Vec<&str> = secrets.iter().map(|secret| secret.name.as_str()).collect();
-    if !names.is_empty() {
+    if !secrets.is_empty() {
+        let names = Vec::from_iter(secrets.into_iter().map(|it| it.name)).join(", ");
         app.say(&format!(
-            "where it was not trustworthy, change these secrets where they come from: {}",
-            names.join(", ")
+            "where it was not trustworthy, change these secrets where they come from: {names}"
         ));
     }
     Ok(())
@@ -268,7 +224,7 @@ async fn tell(
     };
     let place = format!("node {selector}");
     // Whoever is let in gets a certificate.
-    let changed = connection.change_signed(&place, request, Control::change_node);
+    let changed = connection.change_within(Patience::SIGNING, &place, request, Control::change_node);
     Ok(text::id(&changed.await?.id))
 }
 
@@ -284,6 +240,7 @@ async fn judge(app: &mut App<'_>, nodes: Vec<String>, change: NodeChange) -> Res
 
 /// Removes nodes for ever, and says what they may still know.
 async fn remove(app: &mut App<'_>, nodes: Vec<String>, force: bool, clean: bool) -> Result<(), Refusal> {
+    app.confirm(&format!("Remove {} for ever?", nodes.join(", ")))?;
     let mut connection = app.connect()?;
     for selector in nodes {
         let place = format!("node {selector}");
@@ -294,7 +251,7 @@ async fn remove(app: &mut App<'_>, nodes: Vec<String>, force: bool, clean: bool)
             ..removal(Kind::Node, &node.id)
         };
         connection.remove(&place, request).await?;
-        app.print(&format!("{}\n", text::id(&node.id)))?;
+        app.print_id(&node.id)?;
         match (node.role() == Role::Manager, clean) {
             (false, _) => {}
             (true, true) => app.say(
@@ -306,58 +263,56 @@ async fn remove(app: &mut App<'_>, nodes: Vec<String>, force: bool, clean: bool)
     Ok(())
 }
 
-/// Cuts one node off, and says which secrets are no secrets any more.
-async fn quarantine(app: &mut App<'_>, selector: String, force: bool) -> Result<(), Refusal> {
-    let mut connection = app.connect()?;
-    let node: Node = connection.get(&selector).await?;
-    let held = GetExposureRequest {
-        node: selector.clone(),
-        ..Default::default()
-    };
-    // By its id: see [`removal`].
-    let id = text::id(&node.id);
-    tell(&mut connection, &id, NodeChange::Quarantine, (force, false)).await?;
-    app.print(&format!("{id}\n"))?;
-    let place = format!("node {selector}");
-    let exposed = secret::exposure(&mut connection, &place, held).await?.secrets;
-    let mut names: Vec<&str> = exposed.iter().map(|it| it.secret_name.as_str()).collect();
-    names.sort_unstable();
-    names.dedup();
-    app.say(&match names.as_slice() {
-        [] => format!("{place} is cut off; it held no secret that is known of"),
-        names => format!(
-            "{place} is cut off; it held: {}\nchange each where it comes from, and then here: 'bulkhead secret rotate NAME FILE' also \
-             replaces the tasks that use it",
-            names.join(", ")
-        ),
-    });
-    Ok(())
-}
-
-async fn set(app: &mut App<'_>, which: &Which, availability: Availability) -> Result<(), Refusal> {
-    for selector in &which.nodes {
-        let request = UpdateNodeRequest {
-            selector: selector.clone(),
-            availability: availability.into(),
-            ..Default::default()
-        };
-        change(app, request).await?;
+/// Cuts nodes off, and says which secrets are no secrets any more.
+async fn quarantine(app: &mut App<'_>, nodes: Vec<String>, force: bool) -> Result<(), Refusal> {
+    app.confirm(&format!("Cut off {} for ever?", nodes.join(", ")))?;
+    for selector in nodes {
+        let mut connection = app.connect()?;
+        let node: Node = connection.get(&selector).await?;
+        // By its id: see [`removal`].
+        let id = text::id(&node.id);
+        tell(&mut connection, &id, NodeChange::Quarantine, (force, false)).await?;
+        app.print_id(&node.id)?;
+        let held = held_secrets(&mut connection, &selector).await?;
+        let names: BTreeSet<String> = held.into_iter().map(|it| it.secret_name).collect();
+        app.say(&match Vec::from_iter(names).join(", ").as_str() {
+            "" => format!("node {selector} is cut off; it held no secret that is known of"),
+            names => format!(
+                "node {selector} is cut off; it held: {names}\nchange each where it comes from, and then here: \
+                 'bulkhead secret rotate NAME FILE' also replaces the tasks that use it"
+            ),
+        });
     }
     Ok(())
 }
 
-async fn change(app: &mut App<'_>, mut request: UpdateNodeRequest) -> Result<(), Refusal> {
-    request.request_id = text::new_id().to_vec();
-    let place = format!("node {}", request.selector);
-    let answer = app
-        .connect()?
-        .change(&place, request, Control::update_node)
-        .await?;
-    app.print(&format!("{}\n", text::id(&answer.id)))
+/// The update that sets the availability and nothing else.
+fn making(availability: Availability) -> UpdateNodeRequest {
+    UpdateNodeRequest {
+        availability: availability.into(),
+        ..Default::default()
+    }
 }
 
-/// Waits until no task runs on the nodes.
-async fn drained(app: &mut App<'_>, nodes: &[String], patience: Patience) -> Result<Exit, Refusal> {
+/// Makes the same update to each of these nodes.
+async fn change(app: &mut App<'_>, nodes: &[String], mut update: UpdateNodeRequest) -> Result<(), Refusal> {
+    for selector in nodes {
+        update.request_id = text::new_id().to_vec();
+        update.selector.clone_from(selector);
+        let (mut connection, place) = (app.connect()?, format!("node {selector}"));
+        let changed = connection.change(&place, update.clone(), Control::update_node);
+        app.print_id(&changed.await?.id)?;
+    }
+    Ok(())
+}
+
+/// Drains nodes, and waits until no task runs on them.
+async fn drain(app: &mut App<'_>, Waited { which, waiting }: Waited) -> Result<(), Refusal> {
+    let nodes = &which.selectors;
+    change(app, nodes, making(Availability::Drain)).await?;
+    if waiting.detach {
+        return Ok(());
+    }
     let mut connection = app.connect()?;
     let mut progress = app.progress();
     let poll = async {
@@ -377,14 +332,14 @@ async fn drained(app: &mut App<'_>, nodes: &[String], patience: Patience) -> Res
                 left += count;
             }
             if left == 0 {
-                return Ok(Exit::Done);
+                return Ok(());
             }
             tokio::time::sleep(pause).await;
             pause = wait::POLL.min(pause * 2);
         }
     };
     let help = "the tasks go on leaving; 'bulkhead node ls' and 'bulkhead task ls' show how far it is";
-    wait::bounded(patience, "node drain", help, poll).await
+    wait::bounded(waiting.patience, "node drain", help, poll).await
 }
 
 async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), Refusal> {
@@ -393,45 +348,10 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), Refusal> {
     let nodes: Vec<Node> = connection.all().await?;
     let tickets: Vec<Ticket> = connection.all().await?;
     let now = text::now_ms();
-    let mut rows: Vec<Row> = nodes
-        .iter()
-        .map(|node| {
-            let json = json(node, &status);
-            let id = text::id(&node.id);
-            let word = |key: &str| json[key].as_str().unwrap_or("-").to_owned();
-            let leader = if json["leader"] == true { "leader" } else { "" };
-            Row {
-                cells: vec![
-                    app.id_cell(&id),
-                    node.name.clone(),
-                    word("role"),
-                    format!(
-                        "{}{}",
-                        word("state"),
-                        if is_simulated(node) { ", simulated" } else { "" }
-                    ),
-                    word("availability"),
-                    node.address.clone(),
-                    leader.into(),
-                    clock(node),
-                    text::distance(issued_at(node), now),
-                    text::distance(not_after(node), now),
-                    node.description
-                        .as_ref()
-                        .map_or_else(String::new, |d| d.program_version.clone()),
-                ],
-                id,
-                json,
-            }
-        })
-        .collect();
+    let mut rows: Vec<Row> = nodes.iter().map(|node| row(app, node, &status)).collect();
     let waiting = tickets.iter().filter(|it| it.expires_at > now);
     let waiting = waiting.flat_map(|ticket| ticket.waiting.iter().map(move |who| (ticket, who)));
-    rows.extend(
-        waiting
-            .clone()
-            .map(|(ticket, who)| waiting_row(app, ticket, who, now)),
-    );
+    rows.extend(waiting.clone().map(|(ticket, who)| waiting_row(app, ticket, who)));
     let listing = Listing {
         headers: &[
             "ID",
@@ -451,33 +371,44 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), Refusal> {
     };
     app.list(listing, filters)?;
     if !app.global.quiet && app.global.format.is_none_or(|it| it == Format::Table) {
-        for node in &nodes {
-            if let Some(warning) = clone_warning(node) {
-                app.say(&warning);
-            }
+        for warning in nodes.iter().filter_map(clone_warning) {
+            app.say(&warning);
         }
         for (_, who) in waiting {
+            let (name, from, key) = (&who.name, or_unknown(&who.seen), hex(&who.key_id));
             app.say(&format!(
-                "{} waits for 'bulkhead node approve {}' or 'node reject {}': from {}, key {}",
-                who.name,
-                who.name,
-                who.name,
-                or_unknown(&who.seen),
-                hex(&who.key_id)
+                "{name} waits for 'bulkhead node approve {name}' or 'node reject {name}': from {from}, key {key}"
             ));
         }
     }
     Ok(())
 }
 
+fn row(app: &App<'_>, node: &Node, status: &ClusterStatus) -> Row {
+    let (id, json) = (text::id(&node.id), json(node, status));
+    let simulated = if is_simulated(node) { ", simulated" } else { "" };
+    let version = node.description.as_ref().map(|it| it.program_version.clone());
+    let cells = vec![
+        app.id_cell(&id),
+        node.name.clone(),
+        text::role(node.role()).into(),
+        format!("{}{simulated}", state(node)),
+        availability_word(node).into(),
+        node.address.clone(),
+        if json["leader"] == true { "leader" } else { "" }.into(),
+        clock(node),
+        text::from_now(issued_at(node)),
+        text::from_now(not_after(node)),
+        version.unwrap_or_default(),
+    ];
+    Row { id, cells, json }
+}
+
 /// What a node's sandbox has to do without, as its worker found it.
 pub(crate) async fn fallbacks(app: &App<'_>, name: &str) -> Result<Vec<String>, Refusal> {
     let nodes: Vec<Node> = app.connect()?.all().await?;
     let about = nodes.into_iter().find(|node| node.name == name);
-    let features = about
-        .and_then(|node| node.description)
-        .unwrap_or_default()
-        .features;
+    let features = about.and_then(|it| it.description).unwrap_or_default().features;
     let fallbacks = features.into_iter().filter(|it| it.name == FALLBACK);
     Ok(fallbacks.map(|it| it.state).collect())
 }
@@ -486,7 +417,7 @@ pub(crate) async fn fallbacks(app: &App<'_>, name: &str) -> Result<Vec<String>, 
 fn clone_warning(node: &Node) -> Option<String> {
     let clone = node.clone_seen.as_ref()?;
     let (name, from) = (&node.name, or_unknown(&clone.address));
-    let at = text::time(clone.at);
+    let at = text::date(clone.at);
     let next = match node.quarantined_at {
         0 => format!(
             "it is a manager, and not put into quarantine by itself: see docs/operations/lost-and-untrusted-nodes.md, \
@@ -495,13 +426,12 @@ fn clone_warning(node: &Node) -> Option<String> {
         _ => format!("it is in quarantine: 'bulkhead node inspect --exposure {name}' lists what it held"),
     };
     Some(format!(
-        "somebody at {from} showed a superseded key of {name} at {}: a copy of it, or an old backup; {next}",
-        at.as_str().unwrap_or("-")
+        "somebody at {from} showed a superseded key of {name} at {at}: a copy of it, or an old backup; {next}"
     ))
 }
 
 /// Who waits for approval, as a node that is not one yet.
-fn waiting_row(app: &App<'_>, ticket: &Ticket, who: &Waiting, now: i64) -> Row {
+fn waiting_row(app: &App<'_>, ticket: &Ticket, who: &wire::Waiting) -> Row {
     let id = text::id(&who.node_id);
     let json = json!({
         "id": id,
@@ -516,29 +446,23 @@ fn waiting_row(app: &App<'_>, ticket: &Ticket, who: &Waiting, now: i64) -> Row {
         "until": text::time(ticket.expires_at),
     });
     let version = who.description.as_ref().map(|it| it.program_version.clone());
-    Row {
-        cells: vec![
-            app.id_cell(&id),
-            who.name.clone(),
-            text::role(ticket.role()).into(),
-            "waiting".into(),
-            "-".into(),
-            who.seen.clone(),
-            String::new(),
-            "-".into(),
-            text::distance(ticket.expires_at, now),
-            version.unwrap_or_default(),
-        ],
-        json,
-        id,
-    }
+    let cells = vec![
+        app.id_cell(&id),
+        who.name.clone(),
+        text::role(ticket.role()).into(),
+        "waiting".into(),
+        "-".into(),
+        who.seen.clone(),
+        String::new(),
+        "-".into(),
+        text::from_now(ticket.expires_at),
+        version.unwrap_or_default(),
+    ];
+    Row { id, cells, json }
 }
 
 fn or_unknown(address: &str) -> &str {
-    match address {
-        "" => "an unknown address",
-        address => address,
-    }
+    text::or(address, "an unknown address")
 }
 
 /// When the newest certificate ends. An older one may end later, where they are made to last shorter.
@@ -548,10 +472,11 @@ fn not_after(node: &Node) -> i64 {
 
 /// When the newest certificate was issued; it starts a little before.
 fn issued_at(node: &Node) -> i64 {
-    let backdate = i64::try_from(limits::CERTIFICATE_BACKDATE.as_millis()).unwrap_or(0);
-    node.keys
-        .last()
-        .map_or(0, |key| key.not_before.saturating_add(backdate))
+    let issued = |key: &wire::NodeKey| {
+        key.not_before
+            .saturating_add(millis(limits::CERTIFICATE_BACKDATE))
+    };
+    node.keys.last().map_or(0, issued)
 }
 
 /// Whether nothing runs there but what is pretended.
@@ -578,16 +503,9 @@ fn availability_word(node: &Node) -> &'static str {
 
 /// A node in a few words, for events.
 pub(crate) fn summary(node: &Node) -> String {
-    let clone = match node.clone_seen {
-        Some(_) => " with a clone",
-        None => "",
-    };
-    format!(
-        "{} {} {}{clone}",
-        text::role(node.role()),
-        state(node),
-        availability_word(node)
-    )
+    let clone = node.clone_seen.as_ref().map_or("", |_| " with a clone");
+    let role = text::role(node.role());
+    format!("{role} {} {}{clone}", state(node), availability_word(node))
 }
 
 /// A node as scripts read it.
@@ -644,7 +562,7 @@ pub(crate) fn json(node: &Node, status: &ClusterStatus) -> Value {
                 .map(|f| (f.name.clone(), Value::String(f.state.clone()))).collect::<serde_json::Map<_, _>>(),
             "fallbacks": about.features.iter().filter(|f| f.name == FALLBACK).map(|f| &f.state).collect::<Vec<_>>(),
         })),
-        "created_at": text::time(node.meta.as_ref().map_or(0, |m| m.created_at)),
+        "created_at": text::time(noun::created_at(node)),
     })
 }
 

@@ -1,13 +1,16 @@
 //! What is the same for every noun: its objects are listed, looked at and removed.
 
+use std::marker::PhantomData;
+
 use bulkhead_proto::object::{KindOfObject, OPERATOR, Stored};
-use bulkhead_proto::wire::{ListRequest, Listed, RemoveRequest, object::Object as Any};
+use bulkhead_proto::wire::{Label, ListRequest, Listed, RemoveRequest, object::Object as Any};
+use clap::Args;
 use serde_json::{Value, json};
 
 use crate::app::App;
-use crate::connection::removal;
+use crate::connection::{Connection, removal};
 use crate::output::{Filters, Listing, Row, text};
-use crate::refusal::Refusal;
+use crate::refusal::{Code, Refusal};
 
 /// A kind of objects as people see it. `more` is what managers know of an object beside what it says itself.
 pub(crate) trait Shown: Stored {
@@ -22,10 +25,45 @@ pub(crate) trait Shown: Stored {
     /// The object as scripts read it.
     fn json(&self, more: &Listed) -> Value;
 
-    /// By what a list is sorted.
+    /// The name by which a list is sorted.
     fn title(&self, more: &Listed) -> Value {
         self.json(more)["name"].take()
     }
+}
+
+/// Objects of one kind, as the command line names them.
+#[derive(Debug, Args)]
+pub(crate) struct Named<T: Stored> {
+    /// Names or ids; the first 12 characters of an id are enough
+    #[arg(required = true, value_name = &*T::ABOUT.noun.to_uppercase().leak())]
+    pub(crate) selectors: Vec<String>,
+    #[arg(skip)]
+    kind: PhantomData<T>,
+}
+
+/// The object of a list's entry, of whatever kind.
+pub(crate) fn any(listed: &Listed) -> Option<&Any> {
+    listed.object.as_ref()?.object.as_ref()
+}
+
+/// When an object was created, in milliseconds.
+pub(crate) fn created_at(object: &impl Stored) -> i64 {
+    object.meta().map_or(0, |meta| meta.created_at)
+}
+
+/// Who changed an object last.
+pub(crate) fn updated_by(object: &impl Stored) -> &str {
+    object.meta().map_or("", |meta| &meta.last_actor)
+}
+
+/// Adds to the JSON of an object the fields that all objects with a name and labels have.
+pub(crate) fn labelled(object: &impl Stored, name: &str, labels: &[Label], mut json: Value) -> Value {
+    json["id"] = text::id(object.id()).into();
+    json["name"] = name.into();
+    json["labels"] = text::labels(labels);
+    json["created_at"] = text::time(created_at(object));
+    json["updated_by"] = updated_by(object).into();
+    json
 }
 
 /// Prints all objects of a kind.
@@ -59,26 +97,25 @@ pub(crate) fn list<T: Shown>(app: &mut App<'_>, all: &[Listed], filters: &Filter
 
 /// Prints the objects that these selectors name, whole.
 pub(crate) async fn inspect<T: Shown>(app: &mut App<'_>, selectors: &[String]) -> Result<(), Refusal> {
+    let json =
+        async |_: &mut Connection, _: &str, it: &Listed| Ok(it.of::<T>().map(|object| object.json(it)));
+    inspect_as(app, T::ABOUT, selectors, json).await
+}
+
+/// [`inspect`] with a function of its own for the JSON of an object, which may ask the cluster for more.
+pub(crate) async fn inspect_as(
+    app: &mut App<'_>,
+    what: KindOfObject,
+    selectors: &[String],
+    json: impl AsyncFn(&mut Connection, &str, &Listed) -> Result<Option<Value>, Refusal>,
+) -> Result<(), Refusal> {
     let mut connection = app.connect()?;
     let mut found = Vec::new();
     for selector in selectors {
-        let it = connection.one(T::ABOUT, selector).await?;
-        found.extend(it.of::<T>().map(|object| object.json(&it)));
+        let it = connection.one(what, selector).await?;
+        found.extend(json(&mut connection, selector, &it).await?);
     }
     app.inspect(&found)
-}
-
-/// What is printed of an object that was removed.
-pub(crate) type Known = fn(&Any) -> String;
-
-/// Its id.
-pub(crate) fn id(object: &Any) -> String {
-    text::id(object.id())
-}
-
-/// Its name.
-pub(crate) fn name(object: &Any) -> String {
-    object.name().unwrap_or_default().to_owned()
 }
 
 /// Removes the objects that these selectors name, and prints what each is known by.
@@ -92,18 +129,58 @@ pub(crate) async fn rm(
     let mut connection = app.connect()?;
     for selector in selectors {
         let found = connection.one(what, selector).await?;
-        let Some(object) = found.object.and_then(|it| it.object) else {
-            continue;
-        };
+        let Some(object) = any(&found) else { continue };
         let request = RemoveRequest {
             operators: what == OPERATOR,
             force,
             ..removal(what.kind, object.id())
         };
-        connection
-            .remove(&format!("{} {selector}", what.noun), request)
-            .await?;
-        app.print(&format!("{}\n", known(&object)))?;
+        let place = format!("{} {selector}", what.noun);
+        connection.remove(&place, request).await?;
+        match known {
+            Known::ById => app.print_id(object.id())?,
+            Known::ByName => app.print(&format!("{}\n", object.name().unwrap_or_default()))?,
+        }
     }
     Ok(())
+}
+
+/// What is printed of an object that was removed.
+#[derive(Clone, Copy)]
+pub(crate) enum Known {
+    ById,
+    ByName,
+}
+
+/// Removes objects that no service uses, once the operator agrees to lose them and what `also` names.
+pub(crate) async fn prune<T: Stored>(
+    app: &mut App<'_>,
+    connection: &mut Connection,
+    unused: &[T],
+    also: &str,
+) -> Result<(), Refusal> {
+    let noun = T::ABOUT.noun;
+    if unused.is_empty() {
+        app.say(&format!("every {noun} is used by a service"));
+        return Ok(());
+    }
+    let names: Vec<&str> = unused.iter().map(|it| it.name().unwrap_or_default()).collect();
+    app.confirm(&format!("Remove {}{also}?", names.join(", ")))?;
+    for (object, name) in unused.iter().zip(names) {
+        let place = format!("{noun} {name}");
+        match connection.remove(&place, removal(T::KIND, object.id())).await {
+            Ok(()) => app.print(&format!("{name}\n"))?,
+            // A task that is ending or a service's older spec still uses it, or somebody else was quicker.
+            Err(kept) if matches!(kept.code(), Code::InUse | Code::NotFound) => app.say(&kept.to_string()),
+            Err(refusal) => return Err(refusal),
+        }
+    }
+    Ok(())
+}
+
+/// The objects of a kind that no service uses.
+pub(crate) async fn unused<T: Stored>(connection: &mut Connection) -> Result<Vec<T>, Refusal> {
+    let all = connection.list(ListRequest::of(T::KIND)).await?;
+    let unused = all.iter().filter(|it| it.services.is_empty());
+    Ok(unused.filter_map(Listed::of).cloned().collect())
 }

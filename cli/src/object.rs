@@ -2,18 +2,18 @@
 
 use std::sync::LazyLock;
 
-use bulkhead_proto::object::KINDS;
-use bulkhead_proto::wire::{self, Kind, ListRequest, Listed};
-use clap::Subcommand;
+use bulkhead_proto::object::KindOfObject;
+use bulkhead_proto::wire::{self, ListRequest, Listed};
+use clap::{Args, Subcommand};
 use prost::Message as _;
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Value as Field};
 use serde_json::{Map, Value, json};
 
 use crate::app::App;
 use crate::events::kind;
-use crate::noun;
+use crate::noun::{self, Known};
 use crate::output::{Filters, Listing, Row, text};
-use crate::refusal::{Exit, Refusal};
+use crate::refusal::Refusal;
 
 /// What can be done with objects of every kind.
 #[derive(Debug, Subcommand)]
@@ -23,60 +23,47 @@ pub(crate) enum ObjectVerb {
     Ls {
         /// The kind, like network
         #[arg(value_parser = kind)]
-        kind: Kind,
+        kind: KindOfObject,
         #[command(flatten)]
         filters: Filters,
     },
     /// Shows objects whole
-    Inspect {
-        /// The kind, like network
-        #[arg(value_parser = kind)]
-        kind: Kind,
-        /// Names or ids, of which the first 12 characters will do
-        #[arg(required = true)]
-        objects: Vec<String>,
-    },
+    Inspect(Objects),
     /// Removes objects that nothing uses
     #[command(visible_alias = "remove")]
-    Rm {
-        /// The kind, like network
-        #[arg(value_parser = kind)]
-        kind: Kind,
-        /// Names or ids, of which the first 12 characters will do
-        #[arg(required = true)]
-        objects: Vec<String>,
-    },
+    Rm(Objects),
 }
 
-pub(crate) async fn run(verb: ObjectVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    let about = |kind: Kind| {
-        *KINDS
-            .iter()
-            .find(|it| it.kind == kind)
-            .expect("it was read from there")
-    };
+/// Objects of one kind.
+#[derive(Debug, Args)]
+pub(crate) struct Objects {
+    /// The kind, like network
+    #[arg(value_parser = kind)]
+    kind: KindOfObject,
+    /// Names or ids, of which the first 12 characters will do
+    #[arg(required = true)]
+    objects: Vec<String>,
+}
+
+pub(crate) async fn run(verb: ObjectVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     match verb {
         ObjectVerb::Ls { kind, filters } => {
-            let all = app.connect()?.list(ListRequest::of(kind)).await?;
+            let all = app.connect()?.list(ListRequest::of(kind.kind)).await?;
             let listing = Listing {
                 headers: &["ID", "NAME", "CHANGED"],
                 keys: &["id", "name"],
                 rows: all.iter().filter_map(|it| row(app, it)).collect(),
             };
-            app.list(listing, &filters)?;
+            app.list(listing, &filters)
         }
-        ObjectVerb::Inspect { kind, objects } => {
-            let mut connection = app.connect()?;
-            let mut found = Vec::new();
-            for selector in objects {
-                let it = connection.one(about(kind), &selector).await?;
-                found.extend(it.object.as_ref().map(shown));
-            }
-            app.inspect(&found)?;
+        ObjectVerb::Inspect(Objects { kind, objects }) => {
+            noun::inspect_as(app, kind, &objects, async |_, _, it| {
+                Ok(it.object.as_ref().map(shown))
+            })
+            .await
         }
-        ObjectVerb::Rm { kind, objects } => noun::rm(app, about(kind), &objects, false, noun::id).await?,
+        ObjectVerb::Rm(Objects { kind, objects }) => noun::rm(app, kind, &objects, false, Known::ById).await,
     }
-    Ok(Exit::Done)
 }
 
 fn row(app: &App<'_>, listed: &Listed) -> Option<Row> {
@@ -88,7 +75,7 @@ fn row(app: &App<'_>, listed: &Listed) -> Option<Row> {
         cells: vec![
             app.id_cell(&id),
             text::or_dash(object.name().unwrap_or_default()),
-            text::distance(changed, text::now_ms()),
+            text::from_now(changed),
         ],
         id,
         json: shown(whole),
@@ -99,9 +86,8 @@ fn row(app: &App<'_>, listed: &Listed) -> Option<Row> {
 fn shown(object: &wire::Object) -> Value {
     static ALL: LazyLock<DescriptorPool> =
         LazyLock::new(|| DescriptorPool::decode(wire::DESCRIPTORS).expect("compiled with this program"));
-    let described = ALL
-        .get_message_by_name("bulkhead.v1.Object")
-        .expect("one of them");
+    let described = ALL.get_message_by_name("bulkhead.v1.Object");
+    let described = described.expect("object.proto has it");
     let read = DynamicMessage::decode(described, &*object.encode_to_vec()).expect("encoded just now");
     let whole = read.fields().next();
     whole.map_or(Value::Null, |(field, it)| value(&field, it))
@@ -124,10 +110,8 @@ fn value(field: &FieldDescriptor, it: &Field) -> Value {
             word.map_or_else(|| json!(number), |it| json!(it.name()))
         }
         Field::Message(it) => {
-            let fields = it
-                .fields()
-                .map(|(field, it)| (field.name().to_owned(), value(&field, it)));
-            Value::Object(fields.collect())
+            let named = |(field, it): (FieldDescriptor, _)| (field.name().to_owned(), value(&field, it));
+            it.fields().map(named).collect()
         }
         Field::List(all) if field.name() == "labels" => {
             let labels = all.iter().map(|it| value(field, it));

@@ -6,12 +6,11 @@ mod progress;
 pub(crate) mod template;
 pub(crate) mod text;
 
-use std::io::Write;
-
-use bulkhead_proto::text::{printable, printable_json, printable_lines};
+use bulkhead_proto::text::{printable, printable_json};
 use clap::Args;
 use serde_json::Value;
 
+use crate::app::Global;
 use crate::refusal::{Code, Refusal};
 
 pub(crate) use progress::{Progress, ProgressKind};
@@ -86,21 +85,8 @@ pub(crate) struct Listing {
     pub(crate) rows: Vec<Row>,
 }
 
-/// The choices that decide how a result looks.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Style {
-    /// What was asked for; `None`: the default.
-    pub(crate) format: Option<Format>,
-    /// Only ids.
-    pub(crate) quiet: bool,
-    /// For people, whatever the output is.
-    pub(crate) pretty: bool,
-    /// Whether the output is a terminal.
-    pub(crate) terminal: bool,
-}
-
 /// A list as text.
-pub(crate) fn listing(listing: Listing, filters: &Filters, style: Style) -> Result<String, Refusal> {
+pub(crate) fn listing(listing: Listing, filters: &Filters, style: &Global) -> Result<String, Refusal> {
     for (key, _) in &filters.filters {
         if key != "label" && !listing.keys.contains(&key.as_str()) {
             let reason = format!("'{key}' is not a key");
@@ -108,25 +94,20 @@ pub(crate) fn listing(listing: Listing, filters: &Filters, style: Style) -> Resu
             return Err(Refusal::new(Code::BadField, "--filter", reason, help));
         }
     }
-    let fits = |row: &&Row| {
-        filters
-            .filters
-            .iter()
-            .all(|(key, value)| holds(&row.json, key, value))
+    let fits = |row: &Row| {
+        let mut wanted = filters.filters.iter();
+        wanted.all(|(key, value)| holds(&row.json, key, value))
     };
-    let mut rows: Vec<&Row> = listing.rows.iter().filter(fits).collect();
+    let mut rows: Vec<Row> = listing.rows.into_iter().filter(fits).collect();
     rows.sort_by_cached_key(|row| natural(row.json["name"].as_str().unwrap_or_default()));
     if style.quiet {
         return Ok(rows.iter().map(|row| format!("{}\n", row.id)).collect());
     }
     Ok(match style.format.unwrap_or(Format::Table) {
-        Format::Table => table(listing.headers, rows.iter().map(|row| row.cells.as_slice())),
-        Format::Json => {
-            let all = rows.iter().map(|row| row.json.clone());
-            printable_json(&format!("{:#}\n", Value::from_iter(all)))
-        }
+        Format::Table => table(listing.headers, rows.into_iter().map(|row| row.cells)),
+        Format::Json => document(&rows.into_iter().map(|row| row.json).collect(), Format::Json),
         Format::Jsonl => rows.iter().map(|row| json_line(&row.json)).collect(),
-        Format::Template(template) => template::rows(template, &listing, &rows)?,
+        Format::Template(template) => template::rows(template, listing.headers, &rows)?,
     })
 }
 
@@ -163,20 +144,16 @@ fn holds(json: &Value, key: &str, value: &str) -> bool {
     }
 }
 
-/// One document for one object or several: for people on a terminal, JSON otherwise.
-pub(crate) fn documents(values: &[Value], style: Style) -> String {
-    let people = style.pretty || style.terminal;
-    let format = style
-        .format
-        .unwrap_or(if people { Format::Table } else { Format::Json });
-    match format {
-        Format::Table => {
-            let each: Vec<String> = values.iter().map(|value| tree(value, 0)).collect();
-            each.join("\n")
-        }
-        Format::Json => printable_json(&format!("{:#}\n", Value::from_iter(values.iter().cloned()))),
-        Format::Jsonl | Format::Template(_) => values.iter().map(json_line).collect(),
-    }
+/// Inspected objects as text: a tree for people on a terminal, JSON otherwise.
+pub(crate) fn inspected(values: &[Value], style: &Global, terminal: bool) -> Result<String, Refusal> {
+    let people = style.pretty || terminal;
+    let default = if people { Format::Table } else { Format::Json };
+    Ok(match style.format.unwrap_or(default) {
+        Format::Table => Vec::from_iter(values.iter().map(|value| tree(value, 0))).join("\n"),
+        Format::Json => document(&values.into(), Format::Json),
+        Format::Jsonl => values.iter().map(json_line).collect(),
+        Format::Template(template) => template::objects(template, values)?,
+    })
 }
 
 /// One object that is no list: a table for people is the caller's.
@@ -193,29 +170,29 @@ pub(crate) fn json_line(value: &Value) -> String {
 }
 
 /// Columns as wide as their widest cell, two spaces between, nothing after the last.
-pub(crate) fn table<'a>(headers: &[&str], rows: impl Iterator<Item = &'a [String]>) -> String {
-    let mut lines: Vec<Vec<String>> = vec![headers.iter().map(|h| (*h).to_owned()).collect()];
-    lines.extend(rows.map(|row| {
-        row.iter()
-            .map(|cell| printable(cell).replace('\t', " "))
-            .collect()
-    }));
+pub(crate) fn table(headers: &[impl ToString], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+    let mut rows: Vec<Vec<String>> = rows.into_iter().collect();
+    for cell in rows.iter_mut().flatten() {
+        *cell = printable(cell).replace('\t', " ");
+    }
+    rows.insert(0, headers.iter().map(ToString::to_string).collect());
     let mut widths = vec![0; headers.len()];
-    for line in &lines {
-        for (width, cell) in widths.iter_mut().zip(line) {
+    for row in &rows {
+        for (width, cell) in widths.iter_mut().zip(row) {
             *width = (*width).max(cell.chars().count());
         }
     }
-    let mut text = String::new();
-    for line in &lines {
-        let mut padded = String::new();
-        for (width, cell) in widths.iter().zip(line) {
-            padded.push_str(&format!("{cell:<width$}  "));
-        }
-        text.push_str(padded.trim_end());
-        text.push('\n');
-    }
-    text
+    let line = |row: &Vec<String>| {
+        let cells = widths.iter().zip(row);
+        let padded: String = cells.map(|(width, cell)| format!("{cell:<width$}  ")).collect();
+        format!("{}\n", padded.trim_end())
+    };
+    rows.iter().map(line).collect()
+}
+
+/// Lines for people. Text from elsewhere cannot break one of them in two.
+pub(crate) fn lines(lines: &[String]) -> String {
+    lines.iter().map(|line| printable(line) + "\n").collect()
 }
 
 /// An object as indented `key: value` lines; what is empty is left out.
@@ -245,8 +222,7 @@ fn tree(value: &Value, depth: usize) -> String {
             .iter()
             .map(|item| match item {
                 Value::Object(_) | Value::Array(_) => {
-                    let inner = tree(item, depth + 1);
-                    format!("{indent}- {}", inner.trim_start())
+                    format!("{indent}- {}", tree(item, depth + 1).trim_start())
                 }
                 item => format!("{indent}- {}\n", scalar(item)),
             })
@@ -255,34 +231,14 @@ fn tree(value: &Value, depth: usize) -> String {
     }
 }
 
-/// Writes a result. What was to be one line was made [`printable`] before; here nothing else gets through to a terminal, or to
-/// a pipe, which mostly ends at one. A reader who has seen enough, as `| head` has, is no error.
-pub(crate) fn write(out: &mut dyn Write, text: &str) -> Result<(), Refusal> {
-    match out
-        .write_all(printable_lines(text).as_bytes())
-        .and_then(|()| out.flush())
-    {
-        Err(e) if e.kind() != std::io::ErrorKind::BrokenPipe => Err(Refusal::new(
-            Code::Unwritable,
-            "stdout",
-            e.to_string(),
-            "check where the output goes",
-        )),
-        _ => Ok(()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;
 
-    const PLAIN: Style = Style {
-        format: None,
-        quiet: false,
-        pretty: false,
-        terminal: false,
-    };
+    fn plain() -> Global {
+        Global::default()
+    }
 
     fn nodes() -> Listing {
         let row = |id: &str, name: &str, zone: &str| Row {
@@ -297,7 +253,7 @@ mod tests {
         }
     }
 
-    fn shown(filters: &[&str], style: Style) -> Result<String, Code> {
+    fn shown(filters: &[&str], style: &Global) -> Result<String, Code> {
         let filters = filters.iter().map(|f| filter(f).expect("a pair")).collect();
         let filters = Filters {
             filters,
@@ -309,7 +265,7 @@ mod tests {
     #[test]
     fn a_table_aligns_and_has_no_trailing_space() {
         let want = "ID  NAME      STATE\naa  server-1  ready\nab  w2        ready\n";
-        assert_eq!(shown(&[], PLAIN).as_deref(), Ok(want));
+        assert_eq!(shown(&[], &plain()).as_deref(), Ok(want));
     }
 
     #[test]
@@ -321,7 +277,10 @@ mod tests {
 
     #[test]
     fn filters_choose_rows_and_unknown_keys_are_refused() {
-        let quiet = Style { quiet: true, ..PLAIN };
+        let quiet = &Global {
+            quiet: true,
+            ..plain()
+        };
         for (filters, want) in [
             (&["id=aa"][..], "aaaa\n"),
             (&["name=w2"], "abbb\n"),
@@ -337,15 +296,15 @@ mod tests {
 
     #[test]
     fn json_is_one_document_and_jsonl_a_line_each() {
-        let json = Style {
+        let json = &Global {
             format: Some(Format::Json),
-            ..PLAIN
+            ..plain()
         };
         let parsed: Value = serde_json::from_str(&shown(&[], json).expect("rows")).expect("one document");
         assert_eq!(parsed[1]["name"], "w2");
-        let lines = Style {
+        let lines = &Global {
             format: Some(Format::Jsonl),
-            ..PLAIN
+            ..plain()
         };
         let text = shown(&[], lines).expect("rows");
         assert_eq!(text.lines().count(), 2);
@@ -360,12 +319,9 @@ mod tests {
         let value = [
             json!({ "id": "x", "none": null, "list": [{ "a": 1, "b": 2 }, "s"], "map": { "k": "v\u{1b}" } }),
         ];
-        assert!(documents(&value, PLAIN).starts_with("[\n"));
-        let terminal = Style {
-            terminal: true,
-            ..PLAIN
-        };
+        let shown = |terminal| inspected(&value, &plain(), terminal).expect("no template");
+        assert!(shown(false).starts_with("[\n"));
         let want = "id: x\nlist:\n  - a: 1\n    b: 2\n  - s\nmap:\n  k: v\\u{1b}\n";
-        assert_eq!(documents(&value, terminal), want);
+        assert_eq!(shown(true), want);
     }
 }

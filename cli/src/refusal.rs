@@ -1,10 +1,11 @@
 //! Refusals that a person can act on.
 
-use std::fmt;
+use std::fmt::{self, Display};
+use std::path::Path;
 
 use bulkhead_identity::local::{DialError, Refused};
+use bulkhead_proto::HINT_KEY;
 use bulkhead_proto::text::printable;
-use bulkhead_proto::{CODE_KEY, HINT_KEY};
 pub use bulkhead_proto::{Code, Exit};
 use tonic::Status;
 
@@ -48,11 +49,6 @@ impl Refusal {
         &self.help
     }
 
-    /// Whether its reason has these words.
-    pub(crate) fn says(&self, words: &str) -> bool {
-        self.reason.contains(words)
-    }
-
     /// How the command ends.
     pub fn exit(&self) -> Exit {
         self.code.exit()
@@ -64,7 +60,7 @@ impl Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
+impl Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "error[{}]: {}", self.code.as_str(), self.code.title())?;
         writeln!(f, "  where: {}", printable(&self.place))?;
@@ -75,14 +71,21 @@ impl fmt::Display for Refusal {
 
 impl std::error::Error for Refusal {}
 
-/// The code that a manager's refusal carries.
-pub(crate) fn code_of(status: &Status) -> Option<Code> {
-    status
-        .metadata()
-        .get(CODE_KEY)?
-        .to_str()
-        .ok()
-        .and_then(Code::parse)
+/// Turns any error into a [`Refusal`] that has the error as its reason.
+pub(crate) trait OrRefuse<T>: Sized {
+    /// Refuses with this code at `place`; `help` says what to do next.
+    fn or_refuse(self, code: Code, place: impl Display, help: &str) -> Result<T, Refusal>;
+
+    /// Refuses because the file at `path` cannot be read.
+    fn or_unreadable(self, path: &Path) -> Result<T, Refusal> {
+        self.or_refuse(Code::Unreadable, path.display(), crate::input::CHECK)
+    }
+}
+
+impl<T, E: Display> OrRefuse<T> for Result<T, E> {
+    fn or_refuse(self, code: Code, place: impl Display, help: &str) -> Result<T, Refusal> {
+        self.map_err(|error| Refusal::new(code, place.to_string(), error.to_string(), help))
+    }
 }
 
 /// A manager's refusal, or a failed connection, as ours. `place` is what the request was about.
@@ -120,27 +123,24 @@ pub(crate) fn from_status(status: &Status, place: &str) -> Refusal {
         ),
         _ => (Code::Internal, "the manager's log says more"),
     };
-    let hint = status
-        .metadata()
-        .get_bin(HINT_KEY)
-        .and_then(|hint| hint.to_bytes().ok());
-    let hint = hint.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    let hint = status.metadata().get_bin(HINT_KEY);
+    let help = match hint.and_then(|hint| hint.to_bytes().ok()) {
+        Some(hint) if !hint.is_empty() => String::from_utf8_lossy(&hint).into_owned(),
+        _ => help.to_owned(),
+    };
     // What serves none of our methods at all says nothing more.
     let why = match (status.code(), status.message()) {
         (Grpc::Unimplemented, "") => "this program does not serve that, or not yet",
         (_, message) => message,
     };
-    Refusal::new(
-        code_of(status).unwrap_or(code),
-        place,
-        why,
-        hint.filter(|hint| !hint.is_empty())
-            .unwrap_or_else(|| help.to_owned()),
-    )
+    let code = bulkhead_proto::refusal::code(status).unwrap_or(code);
+    Refusal::new(code, place, why, help)
 }
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_proto::CODE_KEY;
+
     use super::*;
 
     #[test]

@@ -11,11 +11,11 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use crate::app::App;
-use crate::connection::{Effect, Patience};
+use crate::connection::{Control, Patience};
 use crate::input::{self, CHECK, Input};
-use crate::noun::{self, Shown};
+use crate::noun::{self, Known, Shown};
 use crate::output::{Filters, text};
-use crate::refusal::{Code, Exit, Refusal};
+use crate::refusal::{Code, OrRefuse as _, Refusal};
 
 /// What can be done with registries.
 #[derive(Debug, Subcommand)]
@@ -24,10 +24,7 @@ pub(crate) enum RegistryVerb {
     Login(Login),
     /// Lists the registries that the cluster knows
     #[command(visible_alias = "list")]
-    Ls {
-        #[command(flatten)]
-        filters: Filters,
-    },
+    Ls(Filters),
     /// Forgets registries and their passwords
     Logout {
         /// Their names
@@ -65,43 +62,32 @@ pub(crate) struct Login {
     plain_http: bool,
 }
 
-pub(crate) async fn run(verb: RegistryVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(verb: RegistryVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     match verb {
-        RegistryVerb::Login(login) => self::login(login, app).await?,
-        RegistryVerb::Ls { filters } => noun::ls::<Registry>(app, &filters).await?,
+        RegistryVerb::Login(login) => self::login(login, app).await,
+        RegistryVerb::Ls(filters) => noun::ls::<Registry>(app, &filters).await,
         RegistryVerb::Logout { registries } => {
-            noun::rm(app, Registry::ABOUT, &registries, false, noun::name).await?;
+            noun::rm(app, Registry::ABOUT, &registries, false, Known::ByName).await
         }
     }
-    Ok(Exit::Done)
 }
 
 async fn login(login: Login, app: &mut App<'_>) -> Result<(), Refusal> {
-    let ca = match &login.ca {
-        Some(path) => certificate(path)?,
-        None => Vec::new(),
-    };
-    let password = match &login.username {
-        Some(_) => password(&login.password_file)?,
-        None => Zeroizing::default(),
-    };
-    let (request_id, registry_id, secret_id) = (text::new_id(), text::new_id(), text::new_id());
-    let place = format!("registry {}", login.registry);
-    let request = || SetRegistryRequest {
-        request_id: request_id.to_vec(),
-        registry_id: registry_id.to_vec(),
-        secret_id: secret_id.to_vec(),
+    let ca = login.ca.as_deref().map(certificate).transpose()?;
+    let password = login.username.as_ref().map(|_| password(&login.password_file));
+    let request = SetRegistryRequest {
+        request_id: text::new_id().to_vec(),
+        registry_id: text::new_id().to_vec(),
+        secret_id: text::new_id().to_vec(),
         name: login.registry.clone(),
-        username: login.username.clone().unwrap_or_default(),
-        password: password.to_vec(),
-        ca: ca.clone(),
+        username: login.username.unwrap_or_default(),
+        password: password.transpose()?.unwrap_or_default().to_vec(),
+        ca: ca.unwrap_or_default(),
         plain_http: login.plain_http,
     };
-    app.connect()?
-        .call(Effect::Change, Patience::for_blobs(), &place, async |mut c| {
-            c.set_registry(request()).await
-        })
-        .await?;
+    let (mut connection, place) = (app.connect()?, format!("registry {}", login.registry));
+    let set = connection.change_within(Patience::BLOBS, &place, request, Control::set_registry);
+    set.await?;
     app.print(&format!("{}\n", login.registry))
 }
 
@@ -120,8 +106,7 @@ fn password(file: &Path) -> Result<Zeroizing<Vec<u8>>, Refusal> {
 
 fn certificate(path: &Path) -> Result<Vec<u8>, Refusal> {
     let Input { place, bytes } = input::read(path, limits::PEM_BYTES, CHECK)?;
-    let help = "name a PEM file with one certificate";
-    pem::certificate(&bytes).map_err(|e| Refusal::new(Code::BadField, place, e.to_string(), help))
+    pem::certificate(&bytes).or_refuse(Code::BadField, place, "name a PEM file with one certificate")
 }
 
 fn trust(it: &Registry) -> &'static str {
@@ -137,18 +122,14 @@ impl Shown for Registry {
     const KEYS: &'static [&'static str] = &["name", "user"];
 
     fn cells(&self, _: &Listed, _: &App<'_>) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            text::or_dash(&self.username),
-            trust(self).into(),
-        ]
+        let user = text::or_dash(&self.username);
+        vec![self.name.clone(), user, trust(self).into()]
     }
 
     fn json(&self, _: &Listed) -> Value {
-        let meta = self.meta.clone().unwrap_or_default();
         json!({
             "id": text::id(&self.id), "name": self.name, "user": self.username, "trust": trust(self),
-            "plain_http": self.plain_http, "secret_id": text::id(&self.secret_id), "updated_by": meta.last_actor,
+            "plain_http": self.plain_http, "secret_id": text::id(&self.secret_id), "updated_by": noun::updated_by(self),
         })
     }
 }

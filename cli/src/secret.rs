@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use bulkhead_proto::object::Stored as _;
+use bulkhead_proto::object::Stored;
 use bulkhead_proto::wire::{
-    CreateSecretRequest, ExposedSecret, Exposure, GetExposureRequest, Label, Listed, Meta, Secret, SecretUse,
+    CreateSecretRequest, ExposedSecret, Exposure, GetExposureRequest, Label, Listed, Secret, SecretUse,
 };
 use bulkhead_proto::{limits, selector};
 use clap::Subcommand;
@@ -15,7 +15,7 @@ use crate::app::App;
 use crate::connection::{Connection, Control};
 use crate::field;
 use crate::input::{self, CHECK, Input};
-use crate::noun::{self, Shown};
+use crate::noun::{self, Known, Named, Shown};
 use crate::output::{Filters, Listing, Row, text};
 use crate::refusal::{Code, Exit, Refusal};
 use crate::service::{self, Waiting};
@@ -47,16 +47,9 @@ pub(crate) enum SecretVerb {
     },
     /// Lists the secrets, without their values
     #[command(visible_alias = "list")]
-    Ls {
-        #[command(flatten)]
-        filters: Filters,
-    },
+    Ls(Filters),
     /// Shows secrets, without their values
-    Inspect {
-        /// Names or ids, of which the first 12 characters will do
-        #[arg(required = true, value_name = "SECRET")]
-        secrets: Vec<String>,
-    },
+    Inspect(Named<Secret>),
     /// Shows which nodes hold a secret, since when and by which rule, and which did
     Trace {
         /// Name or id, of which the first 12 characters will do
@@ -66,11 +59,7 @@ pub(crate) enum SecretVerb {
     },
     /// Removes secrets that no service uses
     #[command(visible_alias = "remove")]
-    Rm {
-        /// Names or ids, of which the first 12 characters will do
-        #[arg(required = true, value_name = "SECRET")]
-        secrets: Vec<String>,
-    },
+    Rm(Named<Secret>),
 }
 
 pub(crate) fn file_name(text: &str) -> Result<String, String> {
@@ -78,22 +67,17 @@ pub(crate) fn file_name(text: &str) -> Result<String, String> {
 }
 
 pub(crate) fn name(text: &str) -> Result<String, String> {
-    match selector::new_name(text) {
-        Ok(()) => Ok(text.to_owned()),
-        Err(error) => {
-            let refusal = Refusal::new(Code::BadField, "name", error.to_string(), error.hint());
-            Err(refusal.one_line())
-        }
-    }
+    selector::new_name(text)
+        .map_err(|error| Refusal::new(Code::BadField, "name", error.to_string(), error.hint()).one_line())?;
+    Ok(text.to_owned())
 }
 
-/// Which nodes hold which secrets.
-pub(crate) async fn exposure(
-    connection: &mut Connection,
-    place: &str,
-    request: GetExposureRequest,
-) -> Result<Exposure, Refusal> {
-    connection.ask(place, request, Control::get_exposure).await
+/// Which nodes hold a secret. `place` is what the operator called it.
+async fn exposure(connection: &mut Connection, place: &str, secret: String) -> Result<Exposure, Refusal> {
+    let node = String::new();
+    let request = GetExposureRequest { secret, node };
+    let place = format!("secret {place}");
+    connection.ask(&place, request, Control::get_exposure).await
 }
 
 /// A service that may read a secret, and who saw to that, as long as the audit log knows.
@@ -106,11 +90,8 @@ fn use_json(it: &SecretUse) -> Value {
 }
 
 fn rule(it: &ExposedSecret) -> String {
-    format!(
-        "service {name} uses it, and task {name}.{} was assigned there",
-        it.slot,
-        name = it.service_name
-    )
+    let (service, slot) = (&it.service_name, it.slot);
+    format!("service {service} uses it, and task {service}.{slot} was assigned there")
 }
 
 /// One node's hold of one secret, as scripts read it.
@@ -119,7 +100,7 @@ pub(crate) fn exposed_json(it: &ExposedSecret) -> Value {
         "secret": it.secret_name, "secret_id": text::id(&it.secret_id),
         "node": it.node_name, "node_id": text::id(&it.node_id),
         "service": it.service_name, "task_id": text::id(&it.task_id),
-        "since": text::time(it.since), "until": (it.until != 0).then(|| text::time(it.until)),
+        "since": text::time(it.since), "until": text::time(it.until),
         "now": it.until == 0, "rule": rule(it),
     })
 }
@@ -129,7 +110,7 @@ pub(crate) async fn run(verb: SecretVerb, app: &mut App<'_>) -> Result<Exit, Ref
         SecretVerb::Create { name, file, label } => {
             let value = value_of(&file)?;
             let id = store(&mut app.connect()?, (&name, &label), &value, false).await?;
-            app.print(&format!("{}\n", text::id(&id)))?;
+            app.print_id(&id)?;
         }
         SecretVerb::Rotate { name, file, waiting } => {
             let mut connection = app.connect()?;
@@ -138,60 +119,46 @@ pub(crate) async fn run(verb: SecretVerb, app: &mut App<'_>) -> Result<Exit, Ref
             let id = store(&mut connection, (&old.name, &old.labels), &value, true).await?;
             return service::moved_on(app, &mut connection, (&old.id, &id), waiting).await;
         }
-        SecretVerb::Ls { filters } => noun::ls::<Secret>(app, &filters).await?,
+        SecretVerb::Ls(filters) => noun::ls::<Secret>(app, &filters).await?,
         SecretVerb::Trace { secret, filters } => trace(app, &secret, &filters).await?,
-        SecretVerb::Inspect { secrets } => {
-            let mut connection = app.connect()?;
-            let mut found = Vec::new();
-            for selector in secrets {
-                let listed = connection.one(Secret::ABOUT, &selector).await?;
-                let Some(secret) = listed.of::<Secret>() else {
-                    continue;
-                };
-                let request = GetExposureRequest {
-                    secret: text::id(&secret.id),
-                    ..Default::default()
-                };
-                let answer = exposure(&mut connection, &format!("secret {selector}"), request).await?;
-                let mut shown = secret.json(&listed);
-                shown["services"] = answer.uses.iter().map(use_json).collect();
-                found.push(shown);
-            }
-            app.inspect(&found)?;
-        }
-        SecretVerb::Rm { secrets } => noun::rm(app, Secret::ABOUT, &secrets, false, noun::id).await?,
+        SecretVerb::Inspect(it) => noun::inspect_as(app, Secret::ABOUT, &it.selectors, with_uses).await?,
+        SecretVerb::Rm(it) => noun::rm(app, Secret::ABOUT, &it.selectors, false, Known::ById).await?,
     }
     Ok(Exit::Done)
+}
+
+/// A secret as scripts read it, with the services that may read it.
+async fn with_uses(
+    connection: &mut Connection,
+    selector: &str,
+    it: &Listed,
+) -> Result<Option<Value>, Refusal> {
+    let Some(secret) = it.of::<Secret>() else {
+        return Ok(None);
+    };
+    let uses = exposure(connection, selector, text::id(&secret.id)).await?.uses;
+    let mut shown = secret.json(it);
+    shown["services"] = uses.iter().map(use_json).collect();
+    Ok(Some(shown))
 }
 
 /// The columns of secrets and configs.
 pub(crate) const KEPT: &[&str] = &["ID", "NAME", "SIZE", "CREATED"];
 
-/// A secret or config in a list. One that another took the place of is only there for tasks that began with it.
-pub(crate) fn kept(
-    app: &App<'_>,
-    (id, name, successor): (&[u8], &str, &[u8]),
-    bytes: u32,
-    meta: Option<&Meta>,
-) -> Vec<String> {
-    let old = if successor.is_empty() { "" } else { " (old)" };
+/// A secret or config in a list. One that was replaced has no name of its own, and stays only for tasks that started with it.
+pub(crate) fn kept(app: &App<'_>, object: &impl Stored, name: &str, bytes: u32) -> Vec<String> {
+    let old = if object.name().is_some() { "" } else { " (old)" };
     vec![
-        app.id_cell(&text::id(id)),
+        app.id_cell(&text::id(object.id())),
         format!("{name}{old}"),
         text::bytes(bytes.into()),
-        text::distance(meta.map_or(0, |it| it.created_at), text::now_ms()),
+        text::from_now(noun::created_at(object)),
     ]
 }
 
 /// Shows which nodes hold a secret.
 async fn trace(app: &mut App<'_>, secret: &str, filters: &Filters) -> Result<(), Refusal> {
-    let request = GetExposureRequest {
-        secret: secret.to_owned(),
-        ..Default::default()
-    };
-    let exposed = exposure(&mut app.connect()?, &format!("secret {secret}"), request)
-        .await?
-        .secrets;
+    let exposed = exposure(&mut app.connect()?, secret, secret.to_owned()).await?;
     let now = text::now_ms();
     let row = |it: &ExposedSecret| Row {
         cells: vec![
@@ -209,7 +176,7 @@ async fn trace(app: &mut App<'_>, secret: &str, filters: &Filters) -> Result<(),
     let listing = Listing {
         headers: &["NODE", "SINCE", "NOW", "RULE"],
         keys: &["node", "service", "now"],
-        rows: exposed.iter().map(row).collect(),
+        rows: exposed.secrets.iter().map(row).collect(),
     };
     app.list(listing, filters)?;
     app.say("managers hold every secret, sealed; older tasks than a service's history are not known");
@@ -238,17 +205,15 @@ pub(crate) async fn store(
 
 /// Reads a secret's value from a file, or from stdin where it is called '-'.
 pub(crate) fn value_of(file: &Path) -> Result<Zeroizing<Vec<u8>>, Refusal> {
-    bounded(
-        file,
-        ("secret", limits::SECRET_BYTES),
-        "put large data into the image",
-    )
+    let help = "put large data into the image";
+    bounded(file, "secret", limits::SECRET_BYTES, help)
 }
 
 /// Reads what is to be stored, of a kind that has so many bytes at most.
 pub(crate) fn bounded(
     file: &Path,
-    (noun, most): (&str, usize),
+    noun: &str,
+    most: usize,
     help: &str,
 ) -> Result<Zeroizing<Vec<u8>>, Refusal> {
     let Input { place, bytes } = input::read(file, most, CHECK)?;
@@ -268,25 +233,13 @@ impl Shown for Secret {
     const KEYS: &'static [&'static str] = &["id", "name"];
 
     fn cells(&self, _: &Listed, app: &App<'_>) -> Vec<String> {
-        kept(
-            app,
-            (&self.id, &self.name, &self.successor),
-            self.size,
-            self.meta.as_ref(),
-        )
+        kept(app, self, &self.name, self.size)
     }
 
     fn json(&self, _: &Listed) -> Value {
-        let meta = self.meta.clone().unwrap_or_default();
-        json!({
-            "id": text::id(&self.id),
-            "name": self.name,
-            "size": self.size,
-            "labels": text::labels(&self.labels),
-            "replaced_by": (!self.successor.is_empty()).then(|| text::id(&self.successor)),
-            "created_at": text::time(meta.created_at),
-            "updated_by": meta.last_actor,
-        })
+        let replaced_by = (!self.successor.is_empty()).then(|| text::id(&self.successor));
+        let own = json!({ "size": self.size, "replaced_by": replaced_by });
+        noun::labelled(self, &self.name, &self.labels, own)
     }
 }
 

@@ -23,9 +23,9 @@ use crate::connection::{Connection, Control, removal};
 use crate::noun::{self, Shown};
 use crate::output::{Filters, Listing, Row, text};
 use crate::refusal::{Code, Exit, Refusal};
-use crate::wait::{self, Patience};
-use crate::{explain, image, task};
+use crate::{explain, image, task, wait};
 
+pub(crate) use crate::wait::Waiting;
 pub(crate) use settings::{health_json, json as spec_json};
 pub(crate) use spec::{defaults, set_image};
 
@@ -123,16 +123,6 @@ pub(crate) enum ServiceVerb {
         /// The service's name or id; the first 12 characters of an id are enough
         service: String,
     },
-}
-
-/// Whether and how long a command waits.
-#[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct Waiting {
-    /// Returns at once, without waiting until the cluster is done
-    #[arg(short, long)]
-    detach: bool,
-    #[command(flatten)]
-    patience: Patience,
 }
 
 /// Flags of `service update`.

@@ -10,7 +10,7 @@ use crate::app::App;
 use crate::explain;
 use crate::noun::{self, Shown};
 use crate::output::{Filters, text};
-use crate::refusal::{Exit, Refusal};
+use crate::refusal::Refusal;
 use crate::service::spec_json;
 
 /// What can be done with tasks.
@@ -91,13 +91,12 @@ pub(crate) async fn ls(app: &mut App<'_>, which: Ls) -> Result<(), Refusal> {
     print(app, [request], &which.filters).await
 }
 
-pub(crate) async fn run(verb: TaskVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(verb: TaskVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     match verb {
-        TaskVerb::Ls(which) => ls(app, which).await?,
-        TaskVerb::Inspect { tasks } => noun::inspect::<Task>(app, &tasks).await?,
-        TaskVerb::Explain { task } => explain::run(app, String::new(), task).await?,
+        TaskVerb::Ls(which) => ls(app, which).await,
+        TaskVerb::Inspect { tasks } => noun::inspect::<Task>(app, &tasks).await,
+        TaskVerb::Explain { task } => explain::run(app, String::new(), task).await,
     }
-    Ok(Exit::Done)
 }
 
 impl Shown for Task {
@@ -106,7 +105,7 @@ impl Shown for Task {
 
     fn cells(&self, more: &Listed, app: &App<'_>) -> Vec<String> {
         let status = self.status.as_ref();
-        let since = text::distance(status.map_or(0, |it| it.at), text::now_ms());
+        let since = text::from_now(status.map_or(0, |it| it.at));
         vec![
             app.id_cell(&text::id(&self.id)),
             title(more),
@@ -148,7 +147,7 @@ impl Shown for Task {
             "pid": (status.pid != 0).then_some(status.pid),
             "fence": self.fence,
             "start_after": text::time(self.start_after),
-            "created_at": text::time(self.meta.as_ref().map_or(0, |m| m.created_at)),
+            "created_at": text::time(noun::created_at(self)),
             "spec": more.spec.as_ref().map(spec_json),
             "sandbox": profile,
         })
@@ -197,17 +196,15 @@ pub(crate) fn reason(listed: &Listed) -> String {
         return String::new();
     };
     let status = task.status.clone().unwrap_or_default();
-    if status.state() <= TaskState::Pending {
+    let state = status.state();
+    if state <= TaskState::Pending {
         return task.refusals.join("; ");
     }
     // Of one that ended by itself it would hide why.
-    if !task.leaves.is_empty()
-        && status.state() <= TaskState::Shutdown
-        && status.state() != TaskState::Complete
-    {
+    if !task.leaves.is_empty() && state <= TaskState::Shutdown && state != TaskState::Complete {
         return task.leaves.clone();
     }
-    if !task.waits_for.is_empty() && status.state() <= TaskState::Running {
+    if !task.waits_for.is_empty() && state <= TaskState::Running {
         return format!("waits for the end of {} that make room", task.waits_for.len());
     }
     if !status.message.is_empty() {
@@ -218,7 +215,7 @@ pub(crate) fn reason(listed: &Listed) -> String {
     }
     match (status.signal, status.exit_code) {
         (Some(signal), _) => format!("ended by signal {signal}"),
-        (None, Some(code)) if status.state() >= TaskState::Complete => format!("exit code {code}"),
+        (None, Some(code)) if state >= TaskState::Complete => format!("exit code {code}"),
         (None, _) => String::new(),
     }
 }

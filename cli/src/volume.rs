@@ -4,18 +4,19 @@ use std::os::fd::AsFd as _;
 
 use bulkhead_proto::object::Stored as _;
 use bulkhead_proto::wire::copy_files::Way;
-use bulkhead_proto::wire::{CreateVolumeRequest, ExecStart, Kind, Label, ListRequest, Listed, Volume};
+use bulkhead_proto::wire::{CreateVolumeRequest, Label, Listed, Volume};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
 use crate::app::App;
-use crate::connection::{Connection, Control, removal};
+use crate::connection::{Connection, Control};
 use crate::copy;
 use crate::field;
-use crate::noun::{self, Shown};
+use crate::noun::{self, Known, Named, Shown};
 use crate::output::{Filters, text};
 use crate::quantity::size_value;
-use crate::refusal::{Code, Exit, Refusal};
+use crate::refusal::{Code, Refusal};
+use crate::secret::file_name;
 
 /// What can be done with volumes.
 #[derive(Debug, Subcommand)]
@@ -27,7 +28,7 @@ pub(crate) enum VolumeVerb {
     /// Makes a volume; services make those that they name by themselves
     Create {
         /// Its name
-        #[arg(value_parser = name)]
+        #[arg(value_parser = file_name)]
         name: String,
         /// The worker that is to have it; unless said, the one that runs its first task
         #[arg(long)]
@@ -41,16 +42,9 @@ pub(crate) enum VolumeVerb {
     },
     /// Lists the volumes, where they are and who uses them
     #[command(visible_alias = "list")]
-    Ls {
-        #[command(flatten)]
-        filters: Filters,
-    },
+    Ls(Filters),
     /// Shows volumes whole
-    Inspect {
-        /// Names or ids, of which the first 12 characters will do
-        #[arg(required = true, value_name = "VOLUME")]
-        volumes: Vec<String>,
-    },
+    Inspect(Named<Volume>),
     /// Removes volumes that no service uses, and what is on them
     #[command(visible_alias = "remove")]
     Rm {
@@ -69,7 +63,7 @@ pub(crate) enum VolumeVerb {
     /// Fills a volume with the tar archive on the input, beside what is there; it is made where there is none
     Import {
         /// Its name
-        #[arg(value_parser = name)]
+        #[arg(value_parser = file_name)]
         volume: String,
         /// The worker that is to have a volume that is not there yet
         #[arg(long)]
@@ -79,11 +73,7 @@ pub(crate) enum VolumeVerb {
     Prune,
 }
 
-fn name(text: &str) -> Result<String, String> {
-    field::file_name(text).map_err(|e| e.one_line())
-}
-
-pub(crate) async fn run(verb: VolumeVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(verb: VolumeVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     match verb {
         VolumeVerb::Create {
             name,
@@ -96,19 +86,23 @@ pub(crate) async fn run(verb: VolumeVerb, app: &mut App<'_>) -> Result<Exit, Ref
                 labels: label,
                 ..asked(name, node)
             };
-            let id = create(&mut app.connect()?, &request).await?;
-            app.print(&format!("{}\n", text::id(&id)))?;
+            app.print_id(&create(&mut app.connect()?, request).await?)
         }
-        VolumeVerb::Export { volume } => return export(app, volume).await,
-        VolumeVerb::Import { volume, node } => return import(app, volume, node).await,
-        VolumeVerb::Ls { filters } => noun::ls::<Volume>(app, &filters).await?,
-        VolumeVerb::Inspect { volumes } => noun::inspect::<Volume>(app, &volumes).await?,
+        VolumeVerb::Export { volume } => export(app, volume).await,
+        VolumeVerb::Import { volume, node } => import(app, volume, node).await,
+        VolumeVerb::Ls(filters) => noun::ls::<Volume>(app, &filters).await,
+        VolumeVerb::Inspect(it) => noun::inspect::<Volume>(app, &it.selectors).await,
         VolumeVerb::Rm { volumes, force } => {
-            noun::rm(app, Volume::ABOUT, &volumes, force, noun::name).await?;
+            noun::rm(app, Volume::ABOUT, &volumes, force, Known::ByName).await
         }
-        VolumeVerb::Prune => prune(app).await?,
+        VolumeVerb::Prune => {
+            let mut connection = app.connect()?;
+            let mut unused: Vec<Volume> = noun::unused(&mut connection).await?;
+            unused.retain(|it| !it.removing);
+            unused.sort_by_key(|it| it.name.clone());
+            noun::prune(app, &mut connection, &unused, " and everything on them").await
+        }
     }
-    Ok(Exit::Done)
 }
 
 fn asked(name: String, node: Option<String>) -> CreateVolumeRequest {
@@ -121,28 +115,19 @@ fn asked(name: String, node: Option<String>) -> CreateVolumeRequest {
     }
 }
 
-async fn create(connection: &mut Connection, request: &CreateVolumeRequest) -> Result<Vec<u8>, Refusal> {
+async fn create(connection: &mut Connection, request: CreateVolumeRequest) -> Result<Vec<u8>, Refusal> {
     let place = format!("volume {}", request.name);
-    let answer = connection
-        .change(&place, request.clone(), Control::create_volume)
-        .await?;
+    let answer = connection.change(&place, request, Control::create_volume).await?;
     Ok(answer.id)
 }
 
-async fn export(app: &mut App<'_>, volume: String) -> Result<Exit, Refusal> {
+async fn export(app: &mut App<'_>, volume: String) -> Result<(), Refusal> {
     if app.environment.stdout_terminal {
         let help = "send it to a file: 'bulkhead volume export NAME > FILE'";
-        return Err(Refusal::new(
-            Code::BadField,
-            "output",
-            "an archive is nothing for a terminal",
-            help,
-        ));
+        let reason = "an archive is nothing for a terminal";
+        return Err(Refusal::new(Code::BadField, "output", reason, help));
     }
-    let start = ExecStart {
-        volume,
-        ..copy::start(Way::Out("/".into()))
-    };
+    let start = copy::start(String::new(), volume, Way::Out("/".into()));
     // By its descriptor: the stream itself is this command's for what it prints.
     let write = |mut archive| {
         let output = std::io::stdout().as_fd().try_clone_to_owned()?;
@@ -151,49 +136,19 @@ async fn export(app: &mut App<'_>, volume: String) -> Result<Exit, Refusal> {
     copy::receive(app, &mut app.connect()?, start, write).await
 }
 
-async fn import(app: &mut App<'_>, volume: String, node: Option<String>) -> Result<Exit, Refusal> {
+async fn import(app: &mut App<'_>, volume: String, node: Option<String>) -> Result<(), Refusal> {
     if app.environment.stdin_terminal {
         let help = "'bulkhead volume import NAME < FILE' reads what 'volume export' or tar wrote";
         return Err(Refusal::new(Code::BadField, "input", "there is no archive", help));
     }
     let mut connection = app.connect()?;
-    match create(&mut connection, &asked(volume.clone(), node)).await {
+    match create(&mut connection, asked(volume.clone(), node)).await {
         Err(refusal) if refusal.code() != Code::NameTaken => return Err(refusal),
         _ => {}
     }
-    let start = ExecStart {
-        volume,
-        ..copy::start(Way::All(true))
-    };
+    let start = copy::start(String::new(), volume, Way::All(true));
     let read = |mut archive| std::io::copy(&mut std::io::stdin(), &mut archive).map(drop);
     copy::send(app, &mut connection, start, read).await
-}
-
-async fn prune(app: &mut App<'_>) -> Result<(), Refusal> {
-    let mut connection = app.connect()?;
-    let all = connection.list(ListRequest::of(Kind::Volume)).await?;
-    let unused = all.iter().filter(|it| it.services.is_empty());
-    let mut unused: Vec<&Volume> = unused.filter_map(Listed::of).collect();
-    unused.retain(|it| !it.removing);
-    unused.sort_by_key(|it| &it.name);
-    if unused.is_empty() {
-        app.say("every volume is used by a service");
-        return Ok(());
-    }
-    let names: Vec<&str> = unused.iter().map(|it| &*it.name).collect();
-    app.confirm(&format!("Remove {} and everything on them?", names.join(", ")))?;
-    for volume in unused {
-        let place = format!("volume {}", volume.name);
-        match connection.remove(&place, removal(Kind::Volume, &volume.id)).await {
-            Ok(()) => app.print(&format!("{}\n", volume.name))?,
-            // A task uses it that ends with its service, or somebody was quicker.
-            Err(refusal) if matches!(refusal.code(), Code::InUse | Code::NotFound) => {
-                app.say(&refusal.to_string());
-            }
-            Err(refusal) => return Err(refusal),
-        }
-    }
-    Ok(())
 }
 
 impl Shown for Volume {
@@ -215,16 +170,12 @@ impl Shown for Volume {
                 (false, node) => node.into(),
             },
             text::or_dash(&more.services.join(" ")),
-            text::distance(self.meta.as_ref().map_or(0, |it| it.created_at), text::now_ms()),
+            text::from_now(noun::created_at(self)),
         ]
     }
 
     fn json(&self, more: &Listed) -> Value {
-        let meta = self.meta.clone().unwrap_or_default();
-        json!({
-            "id": text::id(&self.id),
-            "name": self.name,
-            "labels": text::labels(&self.labels),
+        let own = json!({
             "size_bytes": self.size_bytes,
             "node": more.node_name,
             "node_id": text::id(&self.node_id),
@@ -235,8 +186,7 @@ impl Shown for Volume {
                 _ => "ready",
             },
             "services": more.services,
-            "created_at": text::time(meta.created_at),
-            "updated_by": meta.last_actor,
-        })
+        });
+        noun::labelled(self, &self.name, &self.labels, own)
     }
 }

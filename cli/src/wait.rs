@@ -18,6 +18,16 @@ pub(crate) struct Patience {
     pub(crate) wait_timeout: Duration,
 }
 
+/// Whether and how long a command waits.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct Waiting {
+    /// Returns at once, instead of waiting until the cluster has carried out the change
+    #[arg(short, long)]
+    pub(crate) detach: bool,
+    #[command(flatten)]
+    pub(crate) patience: Patience,
+}
+
 fn duration(text: &str) -> Result<Duration, String> {
     quantity::duration(text).map_err(|e| e.one_line())
 }

@@ -2,17 +2,19 @@
 //! with a head that was kept from before. All of it is computed here: no manager is asked whether the log is right.
 
 use bulkhead_proto::audit::Head;
-use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{AuditRecord, ListAuditRequest};
 use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::connection::{Answered, Connection, Control};
-use crate::refusal::{Code, Exit, Refusal};
+use crate::output::lines;
+use crate::refusal::{Code, Refusal};
 use crate::wait::POLL;
 
 /// The log goes on while it is read: it is read again so often before the command gives up.
 const ROUNDS: usize = 5;
+/// What most refusals here are about.
+const LOG: &str = "audit log";
 /// A file that holds a head is not longer.
 const HEAD_BYTES: u64 = 4 << 10;
 
@@ -24,27 +26,15 @@ pub(super) struct Log {
     pub(super) records: Vec<AuditRecord>,
 }
 
-/// A head that was kept from before.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Earlier(Head);
-
 /// Reads `--head`: the head itself, or a file that holds it.
-pub(super) fn earlier(given: &str) -> Result<Earlier, String> {
-    if let Ok(head) = given.parse() {
-        return Ok(Earlier(head));
-    }
-    let say = |why: &dyn std::fmt::Display| {
-        format!("it is no head like 42:3f9c…, and no file that holds one: {why}")
+pub(super) fn earlier(given: &str) -> Result<Head, String> {
+    let from_file = || -> anyhow::Result<Head> {
+        let size = std::fs::metadata(given)?.len();
+        anyhow::ensure!(size <= HEAD_BYTES, "the file is too long");
+        Ok(std::fs::read_to_string(given)?.trim().parse()?)
     };
-    let size = std::fs::metadata(given).map_err(|error| say(&error))?.len();
-    if size > HEAD_BYTES {
-        return Err(say(&"the file is too long"));
-    }
-    let text = std::fs::read_to_string(given).map_err(|error| say(&error))?;
-    text.trim()
-        .parse()
-        .map(Earlier)
-        .map_err(|error: bulkhead_proto::audit::ParseHeadError| say(&error))
+    let head = given.parse().or_else(|_| from_file());
+    head.map_err(|why| format!("it is no head like 42:3f9c…, and no file that holds one: {why}"))
 }
 
 /// Reads the whole log.
@@ -54,12 +44,8 @@ pub(super) async fn fetch(connection: &mut Connection) -> Result<Log, Refusal> {
             return Ok(log);
         }
     }
-    Err(Refusal::new(
-        Code::Busy,
-        "audit log",
-        "its oldest records went faster than they could be read",
-        "try again",
-    ))
+    let reason = "its oldest records went faster than they could be read";
+    Err(Refusal::new(Code::Busy, LOG, reason, "try again"))
 }
 
 /// Nothing where the oldest records went while it was read.
@@ -68,13 +54,12 @@ async fn read(connection: &mut Connection) -> Result<Option<Log>, Refusal> {
     loop {
         let first = log.records.is_empty();
         let after = log.records.last().map_or(0, |it| it.sequence);
-        let answer = connection
-            .ask("audit log", ListAuditRequest { after }, Control::list_audit)
-            .await?;
+        let request = ListAuditRequest { after };
+        let answer = connection.ask(LOG, request, Control::list_audit).await?;
         let head = answer.head.as_ref().and_then(Head::from_wire);
         let anchor = answer.anchor.as_ref().and_then(Head::from_wire);
         let (Some(head), Some(anchor)) = (head, anchor) else {
-            return Err(broken("the manager's answer names no head", ""));
+            return Err(broken(LOG, "the manager's answer names no head"));
         };
         if first {
             log.anchor = anchor;
@@ -87,7 +72,7 @@ async fn read(connection: &mut Connection) -> Result<Option<Log>, Refusal> {
         }
         // Only forward: a manager that answers the same again and again must not hold this command for ever.
         if answer.records.first().map(|it| it.sequence) <= Some(after) {
-            return Err(broken("the manager sent records that were not asked for", ""));
+            return Err(broken(LOG, "the manager sent records that were not asked for"));
         }
         log.records.extend(answer.records);
     }
@@ -130,10 +115,9 @@ impl Verdict {
 
 pub(super) async fn run(
     connection: &mut Connection,
-    earlier: Option<Earlier>,
+    earlier: Option<Head>,
     app: &mut App<'_>,
-) -> Result<Exit, Refusal> {
-    let earlier = earlier.map(|Earlier(head)| head);
+) -> Result<(), Refusal> {
     let mut round = 0;
     let verdict = loop {
         // Heads before the log: so the log that is read after them holds them, whoever sends it.
@@ -147,21 +131,17 @@ pub(super) async fn run(
         tokio::time::sleep(POLL).await;
     };
     match app.global.quiet {
-        true => app.print(&format!("{}\n", verdict.head))?,
-        false => app.show(|| people(&verdict), || json(&verdict))?,
+        true => app.print(&format!("{}\n", verdict.head)),
+        false => app.show(|| people(&verdict), || json(&verdict)),
     }
-    Ok(Exit::Done)
 }
 
-fn said(answered: Answered) -> Said {
-    let head = answered.status.and_then(|status| {
+fn said(Answered { who, status }: Answered) -> Said {
+    let head = status.and_then(|status| {
         let head = status.audit.as_ref().and_then(Head::from_wire);
         head.ok_or_else(|| "it names no head: it is of an older version".to_owned())
     });
-    Said {
-        who: answered.who,
-        head,
-    }
+    Said { who, head }
 }
 
 /// Follows the chain and holds every head that somebody named against it.
@@ -169,7 +149,7 @@ fn judge(log: &Log, said: &[Said], earlier: Option<Head>) -> Result<Verdict, Ref
     let mut head = log.anchor;
     for record in &log.records {
         head.follow(record)
-            .map_err(|error| broken(&error.to_string(), ""))?;
+            .map_err(|error| broken(LOG, error.to_string()))?;
     }
     let hash_at = |sequence: u64| -> Option<[u8; 32]> {
         if sequence == log.anchor.sequence {
@@ -179,21 +159,18 @@ fn judge(log: &Log, said: &[Said], earlier: Option<Head>) -> Result<Verdict, Ref
         log.records.get(place)?.hash.as_slice().try_into().ok()
     };
     let mut managers = Vec::new();
-    for said in said {
-        let stand = match &said.head {
+    for Said { who, head: its } in said {
+        let stand = match its {
             Err(why) => Stand::Silent(why.clone()),
             Ok(its) if its.sequence > head.sequence => Stand::Ahead,
             Ok(its) if its.sequence < log.anchor.sequence => Stand::Behind(its.sequence),
             Ok(its) if hash_at(its.sequence) == Some(its.hash) => Stand::Agrees(its.sequence),
-            Ok(its) => {
-                let why = format!(
-                    "{} has another record {} than the manager that was read",
-                    said.who, its.sequence
-                );
-                return Err(broken(&why, &said.who));
+            Ok(Head { sequence, .. }) => {
+                let why = format!("{who} has another record {sequence} than the manager that was read");
+                return Err(broken(who, why));
             }
         };
-        managers.push((said.who.clone(), stand));
+        managers.push((who.clone(), stand));
     }
     if let Some(earlier) = earlier {
         before(&log.anchor, &head, earlier, hash_at(earlier.sequence))?;
@@ -208,54 +185,37 @@ fn judge(log: &Log, said: &[Said], earlier: Option<Head>) -> Result<Verdict, Ref
 
 /// A head that was kept must be a part of this log.
 fn before(anchor: &Head, head: &Head, earlier: Head, hash: Option<[u8; 32]>) -> Result<(), Refusal> {
-    if earlier.sequence < anchor.sequence {
-        return Err(Refusal::new(
-            Code::Compacted,
-            "--head",
-            format!(
-                "the head is of record {}, and managers keep the records from {} on",
-                earlier.sequence,
-                anchor.sequence + 1
-            ),
-            "verify against a newer head; print one more often than the log turns over, with 'bulkhead audit --verify -q'",
-        ));
+    let (kept, first, last) = (earlier.sequence, anchor.sequence + 1, head.sequence);
+    if kept < anchor.sequence {
+        let why = format!("the head is of record {kept}, and managers keep the records from {first} on");
+        let help = "verify against a newer head; print one more often than the log turns over, with 'bulkhead audit --verify -q'";
+        return Err(Refusal::new(Code::Compacted, "--head", why, help));
     }
-    if earlier.sequence > head.sequence {
-        let why = format!(
-            "it ends at record {}, before the head's {}",
-            head.sequence, earlier.sequence
-        );
-        return Err(broken(&why, "--head"));
+    if kept > last {
+        let why = format!("it ends at record {last}, before the head's {kept}");
+        return Err(broken("--head", why));
     }
     if hash != Some(earlier.hash) {
-        let why = format!(
-            "record {}, or one before it, is not what it was",
-            earlier.sequence
-        );
-        return Err(broken(&why, "--head"));
+        let why = format!("record {kept}, or one before it, is not what it was");
+        return Err(broken("--head", why));
     }
     Ok(())
 }
 
-fn broken(why: &str, place: &str) -> Refusal {
-    let place = if place.is_empty() { "audit log" } else { place };
-    Refusal::new(
-        Code::AuditBroken,
-        place,
-        why,
-        "keep what the managers hold as it is, and compare: 'bulkhead --context NAME audit --format jsonl' of each; \
-         docs/reference/audit.md says what it means",
-    )
+fn broken(place: &str, why: impl Into<String>) -> Refusal {
+    let help = "keep what the managers hold as it is, and compare: 'bulkhead --context NAME audit --format jsonl' of each; \
+                docs/reference/audit.md says what it means";
+    Refusal::new(Code::AuditBroken, place, why, help)
 }
 
 fn people(verdict: &Verdict) -> String {
     let (first, last) = (verdict.anchor.sequence + 1, verdict.head.sequence);
-    let mut out = match last + 1 - first {
-        0 => "verified      no record is kept\n".to_owned(),
+    let mut out = vec![match last + 1 - first {
+        0 => "verified      no record is kept".to_owned(),
         count => {
-            format!("verified      {count} records, {first} to {last}; each follows from the one before\n")
+            format!("verified      {count} records, {first} to {last}; each follows from the one before")
         }
-    };
+    }];
     for (who, stand) in &verdict.managers {
         let stand = match stand {
             Stand::Agrees(sequence) => format!("has the same, up to {sequence}"),
@@ -263,17 +223,15 @@ fn people(verdict: &Verdict) -> String {
             Stand::Behind(sequence) => format!("is at {sequence}, before what is kept; not compared"),
             Stand::Silent(why) => format!("not compared: {why}"),
         };
-        out.push_str(&printable(&format!("manager       {who} {stand}")));
-        out.push('\n');
+        out.push(format!("manager       {who} {stand}"));
     }
-    if let Some(earlier) = verdict.earlier {
-        out.push_str(&format!(
-            "since then    nothing up to record {} was rewritten\n",
-            earlier.sequence
+    if let Some(Head { sequence, .. }) = verdict.earlier {
+        out.push(format!(
+            "since then    nothing up to record {sequence} was rewritten"
         ));
     }
-    out.push_str(&format!("head          {}\n", verdict.head));
-    out
+    out.push(format!("head          {}", verdict.head));
+    lines(&out)
 }
 
 fn json(verdict: &Verdict) -> Value {
@@ -399,11 +357,11 @@ mod tests {
     fn a_head_is_given_itself_or_in_a_file() {
         let (_, heads) = log(2, 2);
         let text = heads[2].to_string();
-        assert_eq!(earlier(&text), Ok(Earlier(heads[2])));
+        assert_eq!(earlier(&text), Ok(heads[2]));
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(&file, format!("{text}\n")).expect("its own");
         let path = file.path().to_str().expect("UTF-8");
-        assert_eq!(earlier(path), Ok(Earlier(heads[2])));
+        assert_eq!(earlier(path), Ok(heads[2]));
         std::fs::write(&file, "nothing of the kind").expect("its own");
         assert!(earlier(path).is_err() && earlier("/nowhere").is_err());
     }

@@ -1,7 +1,6 @@
 //! `cluster backup`: making one, and looking at one without a cluster.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -11,7 +10,6 @@ use bulkhead_identity::backup::{BackupError, Opener, read_header};
 use bulkhead_identity::bundle::Root;
 use bulkhead_identity::recovery::{RecoveryKey, fingerprint};
 use bulkhead_proto::object::{noun, plural};
-use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
     AuditRecord, BackupHeader, BackupManifest, CreateBackupRequest, Object, object::Object as Any,
 };
@@ -20,16 +18,21 @@ use clap::Subcommand;
 use prost::Message as _;
 use serde_json::{Value, json};
 use tokio::time::timeout;
+use zeroize::Zeroize as _;
 
 use super::{ca, recovery_key};
 use crate::app::App;
-use crate::connection::{Effect, Patience};
+use crate::connection::Control;
 use crate::new_file::{claim, give_up, unwritable};
-use crate::output::text;
-use crate::refusal::{Code, Exit, Refusal, from_status};
+use crate::output::{lines, text};
+use crate::refusal::{Code, OrRefuse as _, Refusal, from_status};
 
 /// A manager that sends nothing more for this long has gone.
 const NEXT_PART: Duration = Duration::from_secs(30);
+/// What to do about a damaged backup.
+const OTHER_COPY: &str = "use another copy of it, or an older backup";
+/// What to do about a recovery key that does not open a backup.
+pub(super) const OTHER_KEY: &str = "name the recovery key that was in force when the backup was made";
 
 /// What can be done with backups.
 #[derive(Debug, Subcommand)]
@@ -58,135 +61,134 @@ pub(crate) enum BackupVerb {
     },
 }
 
-pub(super) async fn run(verb: BackupVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(super) async fn run(verb: BackupVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     match verb {
         BackupVerb::Create { output } => create(&output, app).await,
-        BackupVerb::Inspect { file, recovery_key } => {
-            let key = match recovery_key {
-                Some(path) => Some(recovery_key::read(&path, app)?),
-                None => None,
-            };
-            let shown = match &key {
-                Some(key) => whole(&file, key)?,
-                None => Shown {
-                    header: header(&file)?,
-                    bytes: length(&file)?,
-                    held: None,
-                },
-            };
-            show(&shown, app)
-        }
+        BackupVerb::Inspect { file, recovery_key } => match recovery_key {
+            Some(key) => whole(&file, &recovery_key::read(&key, app)?)?.show(app),
+            None => sealed(&file)?.show(app),
+        },
         BackupVerb::Verify { file, recovery_key } => {
-            let key = recovery_key::read(&recovery_key, app)?;
-            let shown = whole(&file, &key)?;
+            let shown = whole(&file, &recovery_key::read(&recovery_key, app)?)?;
             app.say("every chunk opens, and the state in it is whole");
-            show(&shown, app)
+            shown.show(app)
         }
     }
 }
 
-async fn create(path: &Path, app: &mut App<'_>) -> Result<Exit, Refusal> {
+async fn create(path: &Path, app: &mut App<'_>) -> Result<(), Refusal> {
     let mut connection = app.connect()?;
     let mut file = claim(path)?;
     let made = async {
-        let mut parts = connection
-            .call(Effect::Read, Patience::default(), "backup", async |mut c| {
-                c.create_backup(CreateBackupRequest {}).await
-            })
-            .await?;
-        let late = |_| {
-            let reason = format!("the manager sent nothing for {} s", NEXT_PART.as_secs());
-            Refusal::new(Code::Unreachable, "backup", reason, "try again")
-        };
-        while let Some(part) = timeout(NEXT_PART, parts.message())
-            .await
-            .map_err(late)?
-            .map_err(|status| from_status(&status, "backup"))?
-        {
-            file.write_all(&part.data)
-                .map_err(|error| unwritable(path, &error))?;
-        }
-        file.sync_all().map_err(|error| unwritable(path, &error))?;
-        header(path)
-    };
-    let made: Result<BackupHeader, Refusal> = made.await;
-    let header = match made {
-        Ok(header) => header,
-        Err(refusal) => {
-            give_up(path);
-            return Err(refusal);
+        let request = CreateBackupRequest {};
+        let mut parts = connection.ask("backup", request, Control::create_backup).await?;
+        loop {
+            let Ok(part) = timeout(NEXT_PART, parts.message()).await else {
+                let reason = format!("the manager sent nothing for {} s", NEXT_PART.as_secs());
+                return Err(Refusal::new(Code::Unreachable, "backup", reason, "try again"));
+            };
+            let Some(part) = part.map_err(|status| from_status(&status, "backup"))? else {
+                file.sync_all().map_err(|error| unwritable(path, &error))?;
+                return sealed(path);
+            };
+            file.write_all(&part.data).map_err(|e| unwritable(path, &e))?;
         }
     };
+    let shown = made.await.inspect_err(|_| give_up(path))?;
     app.say("images are not in it: keep their archives, and push them again after a restore");
+    let path = path.display();
     app.say(&format!(
-        "'bulkhead cluster backup verify {} --recovery-key FILE' reads it all",
-        path.display()
+        "'bulkhead cluster backup verify {path} --recovery-key FILE' reads it all"
     ));
-    let shown = Shown {
-        header,
-        bytes: length(path)?,
-        held: None,
-    };
-    show(&shown, app)
+    shown.show(app)
 }
 
-/// What is said of a backup.
-struct Shown {
-    header: BackupHeader,
+/// What is known of a backup.
+pub(super) struct Shown {
+    pub(super) header: BackupHeader,
     bytes: u64,
+    /// Known only with the recovery key.
     held: Option<Held>,
 }
 
-/// What is in a backup.
+impl Shown {
+    fn show(&self, app: &mut App<'_>) -> Result<(), Refusal> {
+        app.show(|| people(self), || machine(self))
+    }
+}
+
+/// What is in the chunks of a backup that were opened so far.
 #[derive(Default)]
 struct Held {
+    chunks: u64,
+    /// Without its keys.
+    manifest: BackupManifest,
+    objects: u64,
+    digest: StateDigest,
     /// The root that signs, as `cluster ca status` names it.
     root: String,
     kinds: BTreeMap<String, u64>,
-    key_ring: Vec<u32>,
 }
 
-fn show(shown: &Shown, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    app.show(|| people(shown), || machine(shown))?;
-    Ok(Exit::Done)
+impl Held {
+    /// Counts what the next chunk holds, or says why it is damaged.
+    fn take(&mut self, mut chunk: &[u8]) -> Result<(), &'static str> {
+        self.chunks += 1;
+        if self.chunks == 1 {
+            self.manifest = BackupManifest::decode(chunk).or(Err("its manifest does not decode"))?;
+            self.manifest.keys.iter_mut().for_each(|it| it.key.zeroize());
+        }
+        // The second chunk is the state's own header, which only a restore reads. Then come all objects, then the audit log.
+        while self.chunks > 2 && !chunk.is_empty() {
+            if self.objects == self.manifest.objects {
+                let record = AuditRecord::decode_length_delimited(&mut chunk);
+                record.or(Err("a record of the audit log in it does not decode"))?;
+                *self.kinds.entry("audit records".to_owned()).or_default() += 1;
+                continue;
+            }
+            let object = Object::decode_length_delimited(&mut chunk);
+            let object = object.or(Err("an object in it does not decode"))?;
+            self.objects += 1;
+            self.digest.toggle(&object);
+            if let Some(Any::Cluster(cluster)) = &object.object {
+                self.root = root(&cluster.root_certificate);
+            }
+            *self.kinds.entry(kind(&object)).or_default() += 1;
+        }
+        Ok(())
+    }
+
+    fn epochs(&self) -> Vec<u32> {
+        self.manifest.keys.iter().map(|key| key.epoch).collect()
+    }
 }
 
-fn people(shown: &Shown) -> String {
-    let header = &shown.header;
-    let mut out = String::new();
-    let mut say = |key: &str, value: String| {
-        // Writing to a string cannot fail.
-        let _ = writeln!(out, "{key:<14}{}", printable(&value));
-    };
-    say("cluster", text::id(&header.cluster_id));
-    say("made", text::distance(header.at, text::now_ms()));
-    say(
-        "state",
-        format!("index {} of epoch {}", header.index, header.epoch),
-    );
-    say("sealed to", fingerprint(&header.recovery_key));
-    say("images", if header.images { "in it" } else { "not in it" }.into());
-    say("program", header.program_version.clone());
-    say("size", text::bytes(shown.bytes));
-    if let Some(held) = &shown.held {
+fn people(Shown { header, bytes, held }: &Shown) -> String {
+    let images = if header.images { "in it" } else { "not in it" };
+    let mut out = vec![
+        format!("cluster       {}", text::id(&header.cluster_id)),
+        format!("made          {}", text::from_now(header.at)),
+        format!("state         index {} of epoch {}", header.index, header.epoch),
+        format!("sealed to     {}", fingerprint(&header.recovery_key)),
+        format!("images        {images}"),
+        format!("program       {}", header.program_version),
+        format!("size          {}", text::bytes(*bytes)),
+    ];
+    if let Some(held) = held {
         let kinds = held.kinds.iter().filter(|(kind, _)| *kind != CLUSTERS);
         let counted = kinds.map(|(kind, count)| match count {
             1 => format!("1 {}", kind.trim_end_matches('s')),
             count => format!("{count} {kind}"),
         });
-        say("root", held.root.clone());
-        say("holds", counted.collect::<Vec<_>>().join(", "));
-        let epochs = held.key_ring.iter().map(u32::to_string);
-        say(
-            "key ring",
-            format!("epochs {}", epochs.collect::<Vec<_>>().join(", ")),
-        );
+        let epochs: Vec<String> = held.epochs().iter().map(u32::to_string).collect();
+        out.push(format!("root          {}", held.root));
+        out.push(format!("holds         {}", Vec::from_iter(counted).join(", ")));
+        out.push(format!("key ring      epochs {}", epochs.join(", ")));
     }
-    out
+    lines(&out)
 }
 
-fn machine(shown: &Shown) -> Value {
-    let header = &shown.header;
+fn machine(Shown { header, bytes, held }: &Shown) -> Value {
     json!({
         "cluster_id": text::id(&header.cluster_id),
         "epoch": header.epoch,
@@ -196,35 +198,25 @@ fn machine(shown: &Shown) -> Value {
         "images": header.images,
         "level": header.level,
         "program_version": header.program_version,
-        "bytes": shown.bytes,
-        "verified": shown.held.is_some(),
-        "root": shown.held.as_ref().map(|held| held.root.clone()),
-        "objects": shown.held.as_ref().map(|held| json!(held.kinds)),
-        "key_ring": shown.held.as_ref().map(|held| json!(held.key_ring)),
+        "bytes": bytes,
+        "verified": held.is_some(),
+        "root": held.as_ref().map(|held| &held.root),
+        "objects": held.as_ref().map(|held| &held.kinds),
+        "key_ring": held.as_ref().map(Held::epochs),
     })
 }
 
-fn length(path: &Path) -> Result<u64, Refusal> {
-    let found = std::fs::metadata(path).map_err(|error| unreadable(path, &error))?;
-    Ok(found.len())
-}
-
-fn unreadable(path: &Path, error: &std::io::Error) -> Refusal {
-    let place = path.display().to_string();
-    Refusal::new(Code::Unreadable, place, error.to_string(), "check the path")
-}
-
-/// What a backup says of itself.
-pub(super) fn header(path: &Path) -> Result<BackupHeader, Refusal> {
-    let file = File::open(path).map_err(|error| unreadable(path, &error))?;
-    let mut bytes = Vec::new();
-    file.take(2 * limits::BACKUP_HEADER_BYTES as u64)
-        .read_to_end(&mut bytes)
-        .map_err(|error| unreadable(path, &error))?;
-    let offset = bytes.len() as u64;
-    read_header(&bytes)
-        .and_then(|header| header.ok_or(BackupError::Truncated { offset }))
-        .map_err(|error| refused(path, &error))
+/// What a backup says of itself without the recovery key.
+pub(super) fn sealed(path: &Path) -> Result<Shown, Refusal> {
+    let file = File::open(path).or_unreadable(path)?;
+    let bytes = file.metadata().or_unreadable(path)?.len();
+    let mut start = Vec::new();
+    let mut file = file.take(2 * limits::BACKUP_HEADER_BYTES as u64);
+    let offset = file.read_to_end(&mut start).or_unreadable(path)? as u64;
+    let header = read_header(&start).and_then(|it| it.ok_or(BackupError::Truncated { offset }));
+    let header = header.map_err(|error| refused(path, &error))?;
+    let held = None;
+    Ok(Shown { header, bytes, held })
 }
 
 fn refused(path: &Path, error: &BackupError) -> Refusal {
@@ -233,89 +225,42 @@ fn refused(path: &Path, error: &BackupError) -> Refusal {
             Code::NotBackup,
             "name a file that 'bulkhead cluster backup create' wrote",
         ),
-        BackupError::Key { .. } => (
-            Code::WrongRecoveryKey,
-            "name the recovery key that was in force when the backup was made",
-        ),
+        BackupError::Key { .. } => (Code::WrongRecoveryKey, OTHER_KEY),
         BackupError::Header
         | BackupError::Chunk { .. }
         | BackupError::Truncated { .. }
         | BackupError::Surplus { .. }
-        | BackupError::Large => (Code::DamagedBackup, "use another copy of it, or an older backup"),
+        | BackupError::Large => (Code::DamagedBackup, OTHER_COPY),
     };
     Refusal::new(code, path.display().to_string(), error.to_string(), help)
 }
 
 /// Reads all of a backup: each chunk opens, and the objects are those that the state had.
 fn whole(path: &Path, key: &RecoveryKey) -> Result<Shown, Refusal> {
-    let damaged = |reason: &str| {
-        let help = "use another copy of it, or an older backup";
-        Refusal::new(Code::DamagedBackup, path.display().to_string(), reason, help)
-    };
-    let mut file = File::open(path).map_err(|error| unreadable(path, &error))?;
+    let damaged = |why| Refusal::new(Code::DamagedBackup, path.display().to_string(), why, OTHER_COPY);
+    let mut file = File::open(path).or_unreadable(path)?;
     let mut opener = Opener::new(key);
     let mut buffer = vec![0; limits::CHUNK_BYTES];
-    let mut manifest: Option<BackupManifest> = None;
-    let (mut begun, mut objects) = (false, 0_u64);
-    let (mut held, mut digest, mut bytes) = (Held::default(), StateDigest::default(), 0_u64);
-    loop {
-        let read = file.read(&mut buffer).map_err(|error| unreadable(path, &error))?;
-        if read == 0 {
-            break;
-        }
+    let (mut held, mut bytes) = (Held::default(), 0);
+    while let read @ 1.. = file.read(&mut buffer).or_unreadable(path)? {
         bytes += read as u64;
-        let chunks = opener
-            .push(&buffer[..read])
-            .map_err(|error| refused(path, &error))?;
-        for chunk in chunks {
-            if manifest.is_none() {
-                let mut first = BackupManifest::decode(chunk.as_slice())
-                    .map_err(|_| damaged("its manifest does not decode"))?;
-                held.key_ring = first.keys.iter().map(|key| key.epoch).collect();
-                first
-                    .keys
-                    .iter_mut()
-                    .for_each(|it| zeroize::Zeroize::zeroize(&mut it.key));
-                manifest = Some(first);
-                continue;
-            }
-            if !begun {
-                begun = true; // the state's own header is for who restores it
-                continue;
-            }
-            let mut rest = chunk.as_slice();
-            while !rest.is_empty() {
-                // First all objects, then the audit log.
-                if manifest.as_ref().is_some_and(|it| it.objects == objects) {
-                    AuditRecord::decode_length_delimited(&mut rest)
-                        .map_err(|_| damaged("a record of the audit log in it does not decode"))?;
-                    *held.kinds.entry("audit records".to_owned()).or_default() += 1;
-                    continue;
-                }
-                objects += 1;
-                let object = Object::decode_length_delimited(&mut rest)
-                    .map_err(|_| damaged("an object in it does not decode"))?;
-                digest.toggle(&object);
-                if let Some(Any::Cluster(cluster)) = &object.object {
-                    held.root = root(&cluster.root_certificate);
-                }
-                *held.kinds.entry(kind(&object)).or_default() += 1;
-            }
+        for chunk in opener.push(&buffer[..read]).map_err(|e| refused(path, &e))? {
+            held.take(&chunk).map_err(damaged)?;
         }
     }
     let header = opener.header().cloned();
     opener.finish().map_err(|error| refused(path, &error))?;
-    let manifest = manifest.ok_or_else(|| damaged("its manifest is missing"))?;
-    if manifest.objects != objects || manifest.digest != digest.bytes() {
+    if held.chunks == 0 {
+        return Err(damaged("its manifest is missing"));
+    }
+    if held.manifest.objects != held.objects || held.manifest.digest != held.digest.bytes() {
         return Err(damaged(
             "the objects in it are not those of the state that it is of",
         ));
     }
-    Ok(Shown {
-        header: header.ok_or_else(|| damaged("its header is missing"))?,
-        bytes,
-        held: Some(held),
-    })
+    let header = header.ok_or_else(|| damaged("its header is missing"))?;
+    let held = Some(held);
+    Ok(Shown { header, bytes, held })
 }
 
 /// The short name of a root certificate.

@@ -1,34 +1,35 @@
 //! `cluster ca`: the root of the cluster and its rotation, and `cluster update`.
 
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bulkhead_identity::outside::Url;
 use bulkhead_identity::pem::{self, PemError};
 use bulkhead_proto::limits;
-use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
     CancelRotationRequest, ExternalSigner, GetRotationRequest, MoveSignerRequest, RotateRootRequest,
     RotationNode, RotationPhase, RotationStatus, SignerStatus, UpdateClusterRequest,
 };
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use zeroize::Zeroizing;
 
 use super::lock;
 use crate::app::App;
-use crate::connection::{Connection, Control};
+use crate::command::duration_in;
+use crate::connection::{Connection, Control, Patience};
 use crate::input::{self, CHECK, Input};
-use crate::output::{table, text};
-use crate::quantity;
-use crate::refusal::{Code, Exit, Refusal};
-use crate::wait::{self, Patience};
+use crate::output::{lines, table, text};
+use crate::quantity::in_millis;
+use crate::refusal::{Code, Refusal};
+use crate::wait::{self, Waiting};
+
+/// Where a rotation is refused.
+const ROTATE: &str = "cluster ca rotate";
 
 /// What can be done with the root.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CaVerb {
-    /// Makes a new root, brings every node to it, and drops the old one
+    /// Makes a new root, moves every node to it, and waits until the old one is dropped
     Rotate(Rotate),
     /// Shows the root and how far a rotation is, node by node
     Status,
@@ -55,7 +56,7 @@ pub(crate) struct MoveSigner {
 #[derive(Debug, Args)]
 pub(crate) struct Rotate {
     /// How long nodes are waited for; who is later comes back by its key within 30 days
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = deadline)]
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration_in(limits::ROTATION_DEADLINES))]
     deadline: Duration,
     /// The old root's key is known to others: nothing leads from the old root to the new one, so that who is away must
     /// join again
@@ -73,11 +74,8 @@ pub(crate) struct Rotate {
     /// The authority of the signer's TLS certificate, PEM: one certificate
     #[arg(long, value_name = "FILE", requires = "external_signer")]
     external_signer_ca: Option<PathBuf>,
-    /// Does not wait until the old root is gone
-    #[arg(short, long)]
-    detach: bool,
     #[command(flatten)]
-    patience: Patience,
+    waiting: Waiting,
 }
 
 /// Flags of `cluster update`.
@@ -85,34 +83,14 @@ pub(crate) struct Rotate {
 #[group(required = true, multiple = true)]
 pub(crate) struct Update {
     /// How long certificates of nodes are valid, from their next renewal on: 5m to 365d
-    #[arg(long, value_name = "DURATION", value_parser = validity)]
+    #[arg(long, value_name = "DURATION", value_parser = duration_in(limits::CERTIFICATE_VALIDITIES))]
     cert_expiry: Option<Duration>,
     /// Whether managers wait for an unlock key when they start again; `on` prints the key
     #[arg(long, value_name = "on|off", value_parser = switch)]
     autolock: Option<bool>,
     /// The age at which the key ring, which seals secrets and the root's key, is renewed: 1h to 3653d
-    #[arg(long, value_name = "DURATION", value_parser = key_rotation)]
+    #[arg(long, value_name = "DURATION", value_parser = duration_in(limits::KEY_ROTATIONS))]
     key_rotation: Option<Duration>,
-}
-
-fn deadline(text: &str) -> Result<Duration, String> {
-    within(text, &limits::ROTATION_DEADLINES, "10s to 30d")
-}
-
-fn validity(text: &str) -> Result<Duration, String> {
-    within(text, &limits::CERTIFICATE_VALIDITIES, "5m to 365d")
-}
-
-fn key_rotation(text: &str) -> Result<Duration, String> {
-    within(text, &limits::KEY_ROTATIONS, "1h to 3653d")
-}
-
-fn within(text: &str, bounds: &std::ops::RangeInclusive<Duration>, said: &str) -> Result<Duration, String> {
-    let duration = quantity::duration(text).map_err(|e| e.one_line())?;
-    match bounds.contains(&duration) {
-        true => Ok(duration),
-        false => Err(format!("from {said}")),
-    }
 }
 
 fn switch(text: &str) -> Result<bool, String> {
@@ -123,44 +101,48 @@ fn switch(text: &str) -> Result<bool, String> {
     }
 }
 
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-pub(super) async fn update(update: Update, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(super) async fn update(update: Update, app: &mut App<'_>) -> Result<(), Refusal> {
     let request = UpdateClusterRequest {
         request_id: text::new_id().to_vec(),
-        node_certificate_validity_ms: update.cert_expiry.map_or(0, millis),
+        node_certificate_validity_ms: update.cert_expiry.map_or(0, in_millis),
         autolock: update.autolock,
-        key_rotation_ms: update.key_rotation.map_or(0, millis),
+        key_rotation_ms: update.key_rotation.map_or(0, in_millis),
     };
     let mut connection = app.connect()?;
-    let answer = connection
-        .change("cluster", request, Control::update_cluster)
-        .await?;
-    app.print(&format!("{}\n", text::id(&answer.id)))?;
+    let updated = connection.change("cluster", request, Control::update_cluster);
+    app.print_id(&updated.await?.id)?;
     match update.autolock {
         Some(true) => lock::show_new(&mut connection, app).await,
         Some(false) => lock::taken_up(&mut connection, 0, app).await,
-        None => Ok(Exit::Done),
+        None => Ok(()),
     }
 }
 
-pub(super) async fn run(verb: CaVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(super) async fn run(verb: CaVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     match verb {
         CaVerb::Rotate(options) => rotate(options, app).await,
-        CaVerb::Status => {
-            let status = ask(&mut app.connect()?).await?;
-            show(&status, app)
+        CaVerb::Status => show(&mut app.connect()?, app).await,
+        CaVerb::Cancel => {
+            let request_id = text::new_id().to_vec();
+            let (mut connection, request) = (app.connect()?, CancelRotationRequest { request_id });
+            let cancelled = connection.change("cluster ca cancel", request, Control::cancel_rotation);
+            cancelled.await?;
+            show(&mut connection, app).await
         }
-        CaVerb::Cancel => cancel(app).await,
         CaVerb::Roots => {
-            let status = app.connect()?.status().await?;
-            let text: String = status.roots.iter().map(|root| pem::encode(root)).collect();
-            app.print(&text)?;
-            Ok(Exit::Done)
+            let roots = app.connect()?.status().await?.roots;
+            app.print(&String::from_iter(roots.iter().map(|root| pem::encode(root))))
         }
-        CaVerb::MoveSigner(to) => move_signer(to, app).await,
+        CaVerb::MoveSigner(to) => {
+            let request = MoveSignerRequest {
+                request_id: text::new_id().to_vec(),
+                external_signer: Some(signer(&to.external_signer, &to.external_signer_ca)?),
+            };
+            let (mut connection, place) = (app.connect()?, "cluster ca move-signer");
+            let moved = connection.change_within(Patience::SIGNING, place, request, Control::move_signer);
+            moved.await?;
+            show(&mut connection, app).await
+        }
     }
 }
 
@@ -171,128 +153,83 @@ fn signer(url: &Url, ca: &Path) -> Result<ExternalSigner, Refusal> {
     })
 }
 
-async fn move_signer(to: MoveSigner, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    let request = MoveSignerRequest {
-        request_id: text::new_id().to_vec(),
-        external_signer: Some(signer(&to.external_signer, &to.external_signer_ca)?),
-    };
-    let mut connection = app.connect()?;
-    connection
-        .change_signed("cluster ca move-signer", request, Control::move_signer)
-        .await?;
-    let status = ask(&mut connection).await?;
-    show(&status, app)
-}
-
-async fn cancel(app: &mut App<'_>) -> Result<Exit, Refusal> {
-    let mut connection = app.connect()?;
-    let request = CancelRotationRequest {
-        request_id: text::new_id().to_vec(),
-    };
-    connection
-        .change("cluster ca cancel", request, Control::cancel_rotation)
-        .await?;
-    let status = ask(&mut connection).await?;
-    show(&status, app)
-}
-
 /// What `parse` finds in a file.
 fn read<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, PemError>) -> Result<T, Refusal> {
     let most = limits::PEM_BYTES;
     let Input { place, bytes } = input::read(path, most, CHECK)?;
     if bytes.len() > most {
         let why = format!("a file with one certificate or key has at most {most} bytes");
-        return Err(Refusal::new(
-            Code::OverLimit,
-            place,
-            why,
-            "give the file with that alone",
-        ));
+        let help = "give the file with that alone";
+        return Err(Refusal::new(Code::OverLimit, place, why, help));
     }
     parse(&bytes).map_err(|e| Refusal::new(Code::BadRoot, place, e.to_string(), e.hint()))
 }
 
 async fn ask(connection: &mut Connection) -> Result<RotationStatus, Refusal> {
-    connection
-        .ask("cluster ca", GetRotationRequest {}, Control::get_rotation)
-        .await
+    let request = GetRotationRequest {};
+    connection.ask("cluster ca", request, Control::get_rotation).await
 }
 
-fn show(status: &RotationStatus, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    app.show(|| people(status), || json(status))?;
-    Ok(Exit::Done)
+/// Prints the root and the state of its rotation.
+async fn show(connection: &mut Connection, app: &mut App<'_>) -> Result<(), Refusal> {
+    let status = ask(connection).await?;
+    app.show(|| people(&status), || json(&status))
 }
 
-async fn rotate(options: Rotate, app: &mut App<'_>) -> Result<Exit, Refusal> {
+async fn rotate(options: Rotate, app: &mut App<'_>) -> Result<(), Refusal> {
     if options.compromised {
         app.confirm("Rotate without a way from the old root? Nodes that are down now must join again")?;
     }
-    let root = match &options.ca_cert {
-        Some(path) => read(path, pem::certificate)?,
-        None => Vec::new(),
-    };
-    let root_key = match &options.ca_key {
-        Some(path) => read(path, pem::private_key)?,
-        None => Zeroizing::default(),
-    };
-    let external_signer = match (&options.external_signer, &options.external_signer_ca) {
-        (Some(url), Some(ca)) => Some(signer(url, ca)?),
-        _ => None,
-    };
-    let mut connection = app.connect()?;
+    let root = options.ca_cert.map(|path| read(&path, pem::certificate));
+    let root_key = options.ca_key.map(|path| read(&path, pem::private_key));
+    let external = options.external_signer.zip(options.external_signer_ca);
     let request = RotateRootRequest {
         request_id: text::new_id().to_vec(),
-        deadline_ms: millis(options.deadline),
+        deadline_ms: in_millis(options.deadline),
         compromised: options.compromised,
-        root,
-        root_key: root_key.to_vec(),
-        external_signer,
+        root: root.transpose()?.unwrap_or_default(),
+        root_key: root_key.transpose()?.unwrap_or_default().to_vec(),
+        external_signer: external.map(|(url, ca)| signer(&url, &ca)).transpose()?,
     };
-    connection
-        .change_signed("cluster ca rotate", request, Control::rotate_root)
-        .await?;
-    if options.detach {
-        let status = ask(&mut connection).await?;
-        return show(&status, app);
+    let mut connection = app.connect()?;
+    let begun = connection.change_within(Patience::SIGNING, ROTATE, request, Control::rotate_root);
+    begun.await?;
+    if !options.waiting.detach {
+        let help = "'bulkhead cluster ca status' shows how far it is";
+        let ended = watch_rotation(&mut connection, app);
+        wait::bounded(options.waiting.patience, ROTATE, help, ended).await?;
+        connection = app.connect()?;
     }
-    let mut progress = app.progress();
-    let ended = async {
-        let mut next = Vec::new();
-        loop {
-            // As a command of its own, so that the operator's certificate follows the rotation, too.
-            connection.look_again();
-            let status = ask(&mut connection).await?;
-            if status.phase() == RotationPhase::Unspecified {
-                return match next.is_empty() || status.issuer == next {
-                    true => Ok(Exit::Done),
-                    false => Err(taken_back()),
-                };
-            }
-            next.clone_from(&status.next);
-            let left = text::distance(status.deadline, status.now);
-            progress.set("phase", &format!("{}; the deadline is {left}", phase(&status)));
-            if !status.paused.is_empty() {
-                progress.set("paused", &status.paused);
-            }
-            for node in &status.nodes {
-                progress.set(&node.name, &line(node));
-            }
-            tokio::time::sleep(wait::POLL).await;
-        }
-    };
-    let help = "'bulkhead cluster ca status' shows how far it is";
-    wait::bounded(options.patience, "cluster ca rotate", help, ended).await?;
-    let status = ask(&mut app.connect()?).await?;
-    show(&status, app)
+    show(&mut connection, app).await
 }
 
-fn taken_back() -> Refusal {
-    Refusal::new(
-        Code::Conflict,
-        "cluster ca rotate",
-        "the rotation was cancelled: the old root signs on",
-        "'bulkhead cluster ca rotate' begins another",
-    )
+/// Shows the progress of a rotation until it ends.
+async fn watch_rotation(connection: &mut Connection, app: &mut App<'_>) -> Result<(), Refusal> {
+    let mut progress = app.progress();
+    let mut next = Vec::new();
+    loop {
+        // As a command of its own, so that the operator's certificate follows the rotation, too.
+        connection.look_again();
+        let status = ask(connection).await?;
+        if status.phase() == RotationPhase::Unspecified {
+            if next.is_empty() || status.issuer == next {
+                return Ok(());
+            }
+            let reason = "the rotation was cancelled: the old root signs on";
+            let help = "'bulkhead cluster ca rotate' begins another";
+            return Err(Refusal::new(Code::Conflict, ROTATE, reason, help));
+        }
+        next.clone_from(&status.next);
+        let left = text::distance(status.deadline, status.now);
+        progress.set("phase", &format!("{}; the deadline is {left}", phase(&status)));
+        if !status.paused.is_empty() {
+            progress.set("paused", &status.paused);
+        }
+        for node in &status.nodes {
+            progress.set(&node.name, &line(node));
+        }
+        tokio::time::sleep(wait::POLL).await;
+    }
 }
 
 fn phase(status: &RotationStatus) -> &'static str {
@@ -304,20 +241,10 @@ fn phase(status: &RotationStatus) -> &'static str {
 }
 
 fn line(node: &RotationNode) -> String {
-    let trusts = if node.trusts {
-        "trusts the new root"
-    } else {
-        "trusts the old root"
-    };
-    let uses = if node.uses {
-        "has a new certificate"
-    } else {
-        "has an old certificate"
-    };
-    match node.lags.as_str() {
-        "" => format!("{trusts}, {uses}"),
-        lags => format!("{trusts}, {uses}: {lags}"),
-    }
+    let root = if node.trusts { "the new" } else { "the old" };
+    let certificate = if node.uses { "a new" } else { "an old" };
+    let state = format!("trusts {root} root, has {certificate} certificate");
+    text::joined(&[&state, &node.lags], ": ")
 }
 
 /// How people tell roots apart: the first of the key's id.
@@ -326,61 +253,46 @@ pub(super) fn root(id: &[u8]) -> String {
 }
 
 fn people(status: &RotationStatus) -> String {
-    let mut out = String::new();
-    let mut say = |key: &str, value: String| {
-        // Writing to a string cannot fail.
-        let _ = writeln!(out, "{key:<10}{}", printable(&value));
-    };
-    say("root", format!("{} signs", root(&status.issuer)));
-    say("rotation", phase(status).to_owned());
+    let when = |at| text::distance(at, status.now);
+    let mut out = vec![
+        format!("root      {} signs", root(&status.issuer)),
+        format!("rotation  {}", phase(status)),
+    ];
     if status.phase() != RotationPhase::Unspecified {
-        say("new root", root(&status.next));
-        say("deadline", text::distance(status.deadline, status.now));
+        out.push(format!("new root  {}", root(&status.next)));
+        out.push(format!("deadline  {}", when(status.deadline)));
     }
     if !status.paused.is_empty() {
-        say("PAUSED", status.paused.clone());
+        out.push(format!("PAUSED    {}", status.paused));
     }
     for signer in &status.signers {
-        say("signer", said(signer, status.now));
+        out.push(format!("signer    {}", said(signer, status.now)));
     }
     if status.former_until != 0 {
-        let until = text::distance(status.former_until, status.now);
-        say(
-            "away",
-            format!("a node that knows only the former root may come back by its key; that ends {until}"),
-        );
+        let who = "a node that knows only the former root may come back by its key";
+        out.push(format!(
+            "away      {who}; that ends {}",
+            when(status.former_until)
+        ));
     }
     if status.nodes.is_empty() {
-        return out;
+        return lines(&out);
     }
-    let mark = |yes: bool| if yes { "yes" } else { "-" }.to_owned();
-    let rows: Vec<Vec<String>> = status
-        .nodes
-        .iter()
-        .map(|node| {
-            vec![
-                node.name.clone(),
-                text::role(node.role()).to_owned(),
-                mark(node.trusts),
-                mark(node.uses),
-                mark(node.waited_for),
-                node.lags.clone(),
-            ]
-        })
-        .collect();
-    out.push('\n');
-    out.push_str(&table(
-        &[
-            "NODE",
-            "ROLE",
-            "TRUSTS NEW",
-            "USES NEW",
-            "WAITED FOR",
-            "WHY NOT YET",
-        ],
-        rows.iter().map(Vec::as_slice),
-    ));
-    out
+    let row = |node: &RotationNode| {
+        let marks = [node.trusts, node.uses, node.waited_for];
+        let [trusts, uses, waited] = marks.map(|yes| if yes { "yes" } else { "-" });
+        let role = text::role(node.role());
+        Vec::from([&node.name, role, trusts, uses, waited, &node.lags].map(str::to_owned))
+    };
+    let headers = [
+        "NODE",
+        "ROLE",
+        "TRUSTS NEW",
+        "USES NEW",
+        "WAITED FOR",
+        "WHY NOT YET",
+    ];
+    lines(&out) + "\n" + &table(&headers, status.nodes.iter().map(row))
 }
 
 /// How an external signer fares, on one line.

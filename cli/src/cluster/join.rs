@@ -1,6 +1,7 @@
 //! `cluster join`: each hop of joining as a line of a checklist.
 
 use std::path::{Path, PathBuf};
+use std::str::FromStr as _;
 
 use bulkhead_identity::ticket::Ticket;
 use bulkhead_proto::limits;
@@ -13,50 +14,52 @@ use crate::connection::Connection;
 use crate::health;
 use crate::input::{self, CHECK};
 use crate::output::text;
-use crate::refusal::{Code, Exit, Refusal, from_status};
+use crate::refusal::{Code, OrRefuse as _, Refusal, from_status};
 
 /// How the line of a hop that failed begins.
 pub(crate) const FAILED: &str = "FAILED";
 
+/// What every machine or operator needs to join.
+#[derive(Debug, Args)]
+pub(crate) struct Admission {
+    /// The file with the ticket; '-' reads it from stdin. (--ticket TICKET works, with a warning: others can read it there)
+    #[arg(long, value_name = "FILE")]
+    pub(crate) ticket_file: PathBuf,
+    /// Managers of the cluster, HOST:PORT
+    #[arg(required = true, value_name = "ADDRESS", value_parser = super::advertise)]
+    pub(crate) addresses: Vec<String>,
+}
+
 /// Flags of `cluster join`.
 #[derive(Debug, Args)]
 pub(crate) struct Join {
-    /// The file with the ticket; '-' reads it from stdin. (--ticket TICKET works, with a warning: others can read it there)
-    #[arg(long, value_name = "FILE")]
-    ticket_file: PathBuf,
-    /// Managers of the cluster, HOST:PORT
-    #[arg(required = true, value_name = "ADDRESS", value_parser = super::advertise)]
-    addresses: Vec<String>,
-    /// IP:PORT that a joining manager listens on [default: 0.0.0.0:7443]
-    #[arg(long, value_name = "ADDRESS", value_parser = super::listen)]
-    listen: Option<String>,
-    /// HOST:PORT at which the others reach a joining manager
-    #[arg(long, value_name = "ADDRESS", value_parser = super::advertise)]
-    advertise: Option<String>,
+    #[command(flatten)]
+    admission: Admission,
+    #[command(flatten)]
+    manager: super::Addresses,
     /// The name that this node wishes [default: the host's]
     #[arg(long)]
     name: Option<String>,
 }
 
-pub(super) async fn run(options: Join, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    let ticket = read_ticket(&options.ticket_file)?;
+pub(super) async fn run(options: Join, app: &mut App<'_>) -> Result<(), Refusal> {
+    let ticket = read_ticket(&options.admission.ticket_file)?;
     let program = app.program()?;
     let before = health::status(&mut program.local()).await?;
     let (listen, advertise) = match before.role() {
-        Role::Manager | Role::Standby => super::addresses(options.listen, options.advertise)?,
+        Role::Manager | Role::Standby => options.manager.complete()?,
         Role::Worker | Role::Operator | Role::Unspecified => (String::new(), String::new()),
     };
     let request = JoinRequest {
         ticket: ticket.to_string(),
-        addresses: options.addresses,
+        addresses: options.admission.addresses,
         listen,
         advertise,
         name: options.name.unwrap_or_default(),
     };
     let mut progress = app.progress();
     let node = follow(&program, request, |step, line| progress.set(step, line)).await?;
-    app.print(&format!("{node}\n"))?;
-    Ok(Exit::Done)
+    app.print(&format!("{node}\n"))
 }
 
 /// Has a program join, shows each hop, and answers the id of the node that it became.
@@ -65,12 +68,8 @@ pub(crate) async fn follow(
     request: JoinRequest,
     mut show: impl FnMut(&str, &str),
 ) -> Result<String, Refusal> {
-    let mut stream = program
-        .local()
-        .join(request)
-        .await
-        .map_err(|status| from_status(&status, "cluster join"))?
-        .into_inner();
+    let refused = |status| from_status(&status, "cluster join");
+    let mut stream = program.local().join(request).await.map_err(refused)?.into_inner();
     let mut checklist = Checklist::default();
     loop {
         let step = tokio::select! {
@@ -79,7 +78,7 @@ pub(crate) async fn follow(
                 let help = "'bulkhead health --socket' shows whether the program joined";
                 return Err(Refusal::new(Code::Interrupted, "cluster join", "the program goes on joining", help));
             }
-            step = stream.message() => step.map_err(|status| from_status(&status, "cluster join"))?,
+            step = stream.message() => step.map_err(refused)?,
         };
         let Some(step) = step else { break };
         checklist.take(&step, &mut show);
@@ -91,10 +90,8 @@ pub(crate) async fn follow(
 pub(crate) fn read_ticket(path: &Path) -> Result<Zeroizing<String>, Refusal> {
     let input = input::read(path, limits::TICKET_BYTES, CHECK)?;
     let text = input.text().trim();
-    if let Err(e) = text.parse::<Ticket>() {
-        let help = "copy the whole ticket, as 'bulkhead cluster ticket create' printed it";
-        return Err(Refusal::new(Code::BadTicket, input.place, e.to_string(), help));
-    }
+    let help = "copy the whole ticket, as 'bulkhead cluster ticket create' printed it";
+    Ticket::from_str(text).or_refuse(Code::BadTicket, &input.place, help)?;
     Ok(Zeroizing::new(text.to_owned()))
 }
 
@@ -139,28 +136,18 @@ impl Checklist {
         if self.waits {
             let help = "once it runs again it goes on waiting by itself; 'bulkhead health --socket' shows it";
             let reason = "the program ended while it waited for approval";
-            return Err(Refusal::new(
-                Code::JoinFailed,
-                "cluster join, step 'approval'",
-                reason,
-                help,
-            ));
+            let place = "cluster join, step 'approval'";
+            return Err(Refusal::new(Code::JoinFailed, place, reason, help));
         }
         let failed = self.failed.unwrap_or_default();
         let place = match failed.step.as_str() {
             "" => "cluster join".to_owned(),
             step => format!("cluster join, step '{step}'"),
         };
-        let or = |text: String, instead: &str| match text.is_empty() {
-            true => instead.to_owned(),
-            false => text,
-        };
-        Err(Refusal::new(
-            Code::parse(&failed.code).unwrap_or(Code::JoinFailed),
-            place,
-            or(failed.detail, "the program stopped joining"),
-            or(failed.hint, "the program's log says more"),
-        ))
+        let code = Code::parse(&failed.code).unwrap_or(Code::JoinFailed);
+        let reason = text::or(&failed.detail, "the program stopped joining");
+        let help = text::or(&failed.hint, "the program's log says more");
+        Err(Refusal::new(code, place, reason, help))
     }
 }
 

@@ -7,34 +7,25 @@ use super::status::stores;
 use crate::app::App;
 use crate::connection::Control;
 use crate::output::text;
-use crate::refusal::{Exit, Refusal};
-use crate::wait::{self, Patience};
+use crate::refusal::Refusal;
+use crate::wait::{self, Waiting};
 
 /// What can be done with the key ring.
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyRingVerb {
-    /// Begins an epoch, moves every secret and the root's key to it, and forgets the one before on every manager's disk
-    Rotate {
-        /// Does not wait until the last old byte is gone
-        #[arg(short, long)]
-        detach: bool,
-        #[command(flatten)]
-        patience: Patience,
-    },
+    /// Begins an epoch, moves every secret and the root's key to it, and waits until no manager's disk holds the old one
+    Rotate(Waiting),
 }
 
-pub(super) async fn run(verb: KeyRingVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    let KeyRingVerb::Rotate { detach, patience } = verb;
-    let mut connection = app.connect()?;
-    let request = RotateKeyRingRequest {
-        request_id: text::new_id().to_vec(),
-    };
-    let answer = connection
-        .change("cluster key-ring rotate", request, Control::rotate_key_ring)
-        .await?;
-    app.print(&format!("{}\n", text::id(&answer.id)))?;
+pub(super) async fn run(verb: KeyRingVerb, app: &mut App<'_>) -> Result<(), Refusal> {
+    let KeyRingVerb::Rotate(Waiting { detach, patience }) = verb;
+    let (mut connection, place) = (app.connect()?, "cluster key-ring rotate");
+    let request_id = text::new_id().to_vec();
+    let request = RotateKeyRingRequest { request_id };
+    let begun = connection.change(place, request, Control::rotate_key_ring);
+    app.print_id(&begun.await?.id)?;
     if detach {
-        return Ok(Exit::Done);
+        return Ok(());
     }
     let mut progress = app.progress();
     let done = async {
@@ -42,7 +33,7 @@ pub(super) async fn run(verb: KeyRingVerb, app: &mut App<'_>) -> Result<Exit, Re
             let status = connection.status().await?;
             if let Some(said) = ended(&status) {
                 progress.set("key ring", &said);
-                return Ok(Exit::Done);
+                return Ok(());
             }
             progress.set("key ring", &going(&status));
             tokio::time::sleep(wait::POLL).await;
@@ -50,18 +41,14 @@ pub(super) async fn run(verb: KeyRingVerb, app: &mut App<'_>) -> Result<Exit, Re
     };
     let help =
         "'bulkhead cluster status' shows how far it is; a manager that is down does its part when it is back";
-    wait::bounded(patience, "cluster key-ring rotate", help, done).await
+    wait::bounded(patience, place, help, done).await
 }
 
 fn ended(status: &ClusterStatus) -> Option<String> {
     let stores_done = status.members.iter().all(|m| m.resealed >= status.reseal);
     let done = !status.stale && status.key_ring_epochs == 1 && stores_done;
-    done.then(|| {
-        format!(
-            "{}; the last old byte is gone from every manager's disk",
-            status.key_ring
-        )
-    })
+    let ring = &status.key_ring;
+    done.then(|| format!("{ring}; the last old byte is gone from every manager's disk"))
 }
 
 fn going(status: &ClusterStatus) -> String {

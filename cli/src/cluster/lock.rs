@@ -7,7 +7,7 @@ use std::time::Duration;
 use bulkhead_identity::UnlockKey;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
-    ConfirmUnlockKeyRequest, GetUnlockKeyRequest, GetUnlockKeyResponse, RotateUnlockKeyRequest,
+    ConfirmUnlockKeyRequest, GetUnlockKeyRequest, GetUnlockKeyResponse, MemberStatus, RotateUnlockKeyRequest,
     UnlockRequest, UnlockResponse,
 };
 use clap::{Args, Subcommand};
@@ -20,13 +20,19 @@ use crate::connection::{Connection, Control, READ_LOG, answer};
 use crate::health;
 use crate::input::{self, CHECK};
 use crate::output::text;
-use crate::refusal::{Code, Exit, Refusal};
+use crate::refusal::{Code, OrRefuse as _, Refusal};
 use crate::wait;
 
 /// A manager that is unlocked reads its log before it answers.
 const START: Duration = Duration::from_secs(60);
 /// A manager that runs takes up a new key within seconds; one that does not is down.
 const TAKEN_UP: Duration = Duration::from_secs(10);
+
+/// What a refusal is about.
+const KEY: &str = "unlock key";
+/// What is said whenever a new unlock key is printed.
+pub(super) const KEEP_IT: &str =
+    "keep this unlock key where no manager is: without it a manager that starts again is of no use";
 
 /// Flags of `cluster unlock`.
 #[derive(Debug, Args)]
@@ -49,23 +55,22 @@ pub(crate) enum UnlockKeyVerb {
     Rotate,
 }
 
-pub(super) async fn run(verb: UnlockKeyVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(super) async fn run(verb: UnlockKeyVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     let mut connection = app.connect()?;
     match verb {
         UnlockKeyVerb::Show { generation } => {
             let key = show(&mut connection, generation.unwrap_or_default()).await?;
             app.print(&format!("{}\n", key.unlock_key))?;
             match connection.status().await?.unlock_pending {
-                pending if pending == key.generation => confirm(&mut connection, &key, app).await,
-                _ => Ok(Exit::Done),
+                pending if pending == key.generation => confirm(&mut connection, key.generation, app).await,
+                _ => Ok(()),
             }
         }
         UnlockKeyVerb::Rotate => {
-            let request = RotateUnlockKeyRequest {
-                request_id: text::new_id().to_vec(),
-            };
+            let (place, request_id) = ("cluster unlock-key rotate", text::new_id().to_vec());
+            let request = RotateUnlockKeyRequest { request_id };
             connection
-                .change("cluster unlock-key rotate", request, Control::rotate_unlock_key)
+                .change(place, request, Control::rotate_unlock_key)
                 .await?;
             show_new(&mut connection, app).await
         }
@@ -73,37 +78,29 @@ pub(super) async fn run(verb: UnlockKeyVerb, app: &mut App<'_>) -> Result<Exit, 
 }
 
 async fn show(connection: &mut Connection, generation: u32) -> Result<GetUnlockKeyResponse, Refusal> {
-    connection
-        .ask(
-            "unlock key",
-            GetUnlockKeyRequest { generation },
-            Control::get_unlock_key,
-        )
-        .await
+    let request = GetUnlockKeyRequest { generation };
+    connection.ask(KEY, request, Control::get_unlock_key).await
 }
 
 /// Prints the newest key, then waits until the managers that run are locked with it.
-pub(super) async fn show_new(connection: &mut Connection, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(super) async fn show_new(connection: &mut Connection, app: &mut App<'_>) -> Result<(), Refusal> {
     let key = show(connection, 0).await?;
     app.print(&format!("{}\n", key.unlock_key))?;
-    confirm(connection, &key, app).await
+    confirm(connection, key.generation, app).await
 }
 
 /// Has the managers use a key, now that it was printed.
-async fn confirm(
-    connection: &mut Connection,
-    key: &GetUnlockKeyResponse,
-    app: &mut App<'_>,
-) -> Result<Exit, Refusal> {
-    app.say("keep this unlock key where no manager is: without it a manager that starts again is of no use");
+async fn confirm(connection: &mut Connection, generation: u32, app: &mut App<'_>) -> Result<(), Refusal> {
+    app.say(KEEP_IT);
+    let request_id = text::new_id().to_vec();
     let request = ConfirmUnlockKeyRequest {
-        request_id: text::new_id().to_vec(),
-        generation: key.generation,
+        request_id,
+        generation,
     };
     connection
-        .change("unlock key", request, Control::confirm_unlock_key)
+        .change(KEY, request, Control::confirm_unlock_key)
         .await?;
-    taken_up(connection, key.generation, app).await
+    taken_up(connection, generation, app).await
 }
 
 /// Waits a while for every manager to seal its keys so, and says which did not.
@@ -111,7 +108,7 @@ pub(super) async fn taken_up(
     connection: &mut Connection,
     generation: u32,
     app: &mut App<'_>,
-) -> Result<Exit, Refusal> {
+) -> Result<(), Refusal> {
     let until = Instant::now() + TAKEN_UP;
     loop {
         let status = connection.status().await?;
@@ -120,45 +117,38 @@ pub(super) async fn taken_up(
             let help = "'bulkhead cluster status' shows it as it is";
             return Err(Refusal::new(Code::Conflict, "autolock", reason, help));
         }
-        let late: Vec<_> = status
-            .members
-            .iter()
-            .filter(|m| m.locked_with != generation)
-            .collect();
+        let mut late = status.members;
+        late.retain(|member| member.locked_with != generation);
         if late.is_empty() {
             app.say(&match generation {
                 0 => "no manager is locked any more".to_owned(),
                 key => format!("every manager is locked with unlock key {key}"),
             });
-            return Ok(Exit::Done);
+            return Ok(());
         }
         if Instant::now() >= until {
-            for member in late {
-                app.say(&match member.locked_with {
-                    0 => format!("{} is not locked yet: is it down?", member.name),
-                    key => format!(
-                        "{} is down; it still waits for unlock key {key}, and catches up by itself after that",
-                        member.name
-                    ),
+            for MemberStatus {
+                name, locked_with, ..
+            } in late
+            {
+                app.say(&match locked_with {
+                    0 => format!("{name} is not locked yet: is it down?"),
+                    key => format!("{name} is down; it still waits for unlock key {key}, and catches up by itself after that"),
                 });
             }
-            return Ok(Exit::Done);
+            return Ok(());
         }
         sleep(wait::POLL).await;
     }
 }
 
-pub(super) async fn unlock(options: Unlock, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(super) async fn unlock(options: Unlock, app: &mut App<'_>) -> Result<(), Refusal> {
     let program = app.program()?;
     let status = health::status(&mut program.local()).await?;
     if status.locked_with == 0 {
         let reason = format!("the program is {}", health::phase(&status));
-        return Err(Refusal::new(
-            Code::Invalid,
-            "cluster unlock",
-            reason,
-            "there is nothing to unlock",
-        ));
+        let help = "there is nothing to unlock";
+        return Err(Refusal::new(Code::Invalid, "cluster unlock", reason, help));
     }
     let key = match &options.key_file {
         Some(path) => from_file(path)?,
@@ -170,18 +160,17 @@ pub(super) async fn unlock(options: Unlock, app: &mut App<'_>) -> Result<Exit, R
             let Some(older) = from_cluster(app, status.locked_with).await else {
                 return Err(refusal);
             };
+            let (needed, given) = (older.generation(), key.generation());
             app.say(&format!(
-                "it is locked with unlock key {}, not {}: the cluster showed that one",
-                older.generation(),
-                key.generation()
+                "it is locked with unlock key {needed}, not {given}: the cluster showed that one"
             ));
             send(&program, &older).await?
         }
         sent => sent?,
     };
-    app.print(&format!("{}\n", text::id(&unlocked.node_id)))?;
+    app.print_id(&unlocked.node_id)?;
     app.say(&format!("{} is unlocked", unlocked.name));
-    Ok(Exit::Done)
+    Ok(())
 }
 
 async fn send(program: &Connection, key: &UnlockKey) -> Result<UnlockResponse, Refusal> {
@@ -204,10 +193,8 @@ fn from_file(path: &Path) -> Result<UnlockKey, Refusal> {
 }
 
 fn parse(text: &str, place: &str) -> Result<UnlockKey, Refusal> {
-    text.parse().map_err(|e: bulkhead_identity::UnlockKeyError| {
-        let help = "copy the whole key; a manager that runs shows it: 'bulkhead cluster unlock-key show'";
-        Refusal::new(Code::WrongUnlockKey, place, e.to_string(), help)
-    })
+    let help = "copy the whole key; a manager that runs shows it: 'bulkhead cluster unlock-key show'";
+    text.parse().or_refuse(Code::WrongUnlockKey, place, help)
 }
 
 /// Asks for the key on a terminal, where it does not show; without one it is read from stdin.
@@ -216,23 +203,22 @@ fn ask(app: &mut App<'_>, generation: u32) -> Result<UnlockKey, Refusal> {
         return from_file(Path::new("-"));
     }
     app.say(&format!("unlock key {generation}:"));
-    let unreadable = |e: std::io::Error| {
-        let help = "give it with --key-file";
-        Refusal::new(Code::Unreadable, "the terminal", e.to_string(), help)
-    };
+    let text = read_unseen().or_refuse(Code::Unreadable, "the terminal", "give it with --key-file")?;
+    parse(&text, "the terminal")
+}
+
+/// Reads a line from the terminal while its echo is off.
+fn read_unseen() -> std::io::Result<Zeroizing<String>> {
     let stdin = std::io::stdin();
-    let before = termios::tcgetattr(&stdin).map_err(|e| unreadable(e.into()))?;
+    let before = termios::tcgetattr(&stdin)?;
     let mut silent = before.clone();
     silent.local_flags.remove(LocalFlags::ECHO);
-    termios::tcsetattr(&stdin, SetArg::TCSAFLUSH, &silent).map_err(|e| unreadable(e.into()))?;
-    let mut text = Zeroizing::new(String::with_capacity(limits::UNLOCK_KEY_TEXT_BYTES + 1));
-    let line = stdin
-        .lock()
-        .take(limits::UNLOCK_KEY_TEXT_BYTES as u64 + 1)
-        .read_line(&mut text);
-    termios::tcsetattr(&stdin, SetArg::TCSAFLUSH, &before).map_err(|e| unreadable(e.into()))?;
-    line.map_err(unreadable)?;
-    parse(&text, "the terminal")
+    termios::tcsetattr(&stdin, SetArg::TCSAFLUSH, &silent)?;
+    let most = limits::UNLOCK_KEY_TEXT_BYTES + 1;
+    let mut text = Zeroizing::new(String::with_capacity(most));
+    let line = stdin.lock().take(most as u64).read_line(&mut text);
+    termios::tcsetattr(&stdin, SetArg::TCSAFLUSH, &before)?;
+    line.map(|_| text)
 }
 
 #[cfg(test)]

@@ -1,24 +1,23 @@
 //! `cluster restore` and `cluster recover`: a cluster that goes on without those who could decide about it.
 
 use std::fs::File;
-use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bulkhead_proto::limits;
+use bulkhead_identity::recovery::fingerprint;
 use bulkhead_proto::wire::{
-    EnrolResponse, Phase, Raised, RecoverRequest, RecoverResponse, RestoreOrder, RestoreRequest,
-    RestoreResponse, restore_request::Message,
+    Phase, Raised, RecoverRequest, RecoverResponse, RestoreOrder, RestoreRequest, restore_request::Message,
 };
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
-use super::{advertise, backup, context_name, listen, new_key, recovery_key};
+use super::{Addresses, backup, become_operator, empty_manager, operator_name, recovery_key, say_context};
 use crate::app::App;
 use crate::connection::{Connection, READ_LOG, answer};
 use crate::health;
+use crate::input::chunks;
 use crate::output::text;
-use crate::refusal::{Code, Exit, Refusal};
+use crate::refusal::{Code, OrRefuse as _, Refusal};
 
 /// The whole backup is sent and read, a store is made, and the manager elects itself.
 const RESTORE: Duration = Duration::from_secs(900);
@@ -36,12 +35,8 @@ pub(crate) struct Restore {
     /// The file with the recovery key; '-' reads it from stdin
     #[arg(long, value_name = "FILE")]
     recovery_key: PathBuf,
-    /// IP:PORT that this manager listens on [default: 0.0.0.0:7443]
-    #[arg(long, value_name = "ADDRESS", value_parser = listen)]
-    listen: Option<String>,
-    /// HOST:PORT at which the others reach it; workers look for the addresses of the old managers
-    #[arg(long, value_name = "ADDRESS", value_parser = advertise)]
-    advertise: Option<String>,
+    #[command(flatten)]
+    addresses: Addresses,
     /// This node's name [default: the host's]
     #[arg(long)]
     name: Option<String>,
@@ -64,157 +59,94 @@ pub(crate) struct Recover {
     dry_run: bool,
 }
 
-pub(super) async fn restore(options: Restore, app: &mut App<'_>) -> Result<Exit, Refusal> {
-    let (listen, advertise) = super::addresses(options.listen.clone(), options.advertise.clone())?;
+pub(super) async fn restore(options: Restore, app: &mut App<'_>) -> Result<(), Refusal> {
+    let (listen, advertise) = options.addresses.complete()?;
     let key = recovery_key::read(&options.recovery_key, app)?;
     // What can be seen to be wrong is said before anything is touched.
-    let header = backup::header(&options.file)?;
+    let header = backup::sealed(&options.file)?.header;
     if header.recovery_key != key.public() {
-        let reason = format!(
-            "it is sealed to the recovery key {}, and this key is {}",
-            bulkhead_identity::recovery::fingerprint(&header.recovery_key),
-            key.fingerprint()
-        );
-        let help = "name the recovery key that was in force when the backup was made";
-        let place = options.file.display().to_string();
+        let (needed, given) = (fingerprint(&header.recovery_key), key.fingerprint());
+        let reason = format!("it is sealed to the recovery key {needed}, and this key is {given}");
+        let (place, help) = (options.file.display().to_string(), backup::OTHER_KEY);
         return Err(Refusal::new(Code::WrongRecoveryKey, place, reason, help));
     }
-    let program = app.program()?;
-    let before = health::status(&mut program.local()).await?;
-    if before.phase() != Phase::Uninitialised {
-        let reason = format!("the program is {}", health::phase(&before));
-        let help = "restore on a manager with an empty --data folder; one that still has its store may be able to \
-                    'bulkhead cluster recover'";
-        return Err(Refusal::new(Code::AlreadyMember, "cluster restore", reason, help));
-    }
-    let context_name = context_name(app);
-    let contexts = app.contexts();
-    // First, so that no cluster comes to be whose new key has nowhere to stay.
-    let context = contexts.create(&context_name)?;
-    let (own, operator_csr) = new_key()?;
-    let order = RestoreOrder {
-        recovery_key: key.expose().to_vec(),
-        listen,
-        advertise: advertise.clone(),
-        name: options.name.clone().unwrap_or_default(),
-        forget: options.forget.clone(),
-        operator_csr,
-        operator_id: text::new_id().to_vec(),
-        operator_name: options
-            .operator
-            .clone()
-            .unwrap_or_else(|| super::operator_name(app)),
+    let help = "restore on a manager with an empty --data folder; one that still has its store may be able to \
+                'bulkhead cluster recover'";
+    let program = empty_manager(app, "cluster restore", help).await?;
+    let restore = async |operator_csr| {
+        let order = RestoreOrder {
+            recovery_key: key.expose().to_vec(),
+            listen,
+            advertise: advertise.clone(),
+            name: options.name.unwrap_or_default(),
+            forget: options.forget,
+            operator_csr,
+            operator_id: text::new_id().to_vec(),
+            operator_name: operator_name(options.operator.as_deref(), app),
+        };
+        let file = File::open(&options.file).or_unreadable(&options.file)?;
+        let messages = std::iter::once(Message::Order(order)).chain(chunks(file).map(Message::Data));
+        let messages = tokio_stream::iter(messages.map(|it| RestoreRequest { message: Some(it) }));
+        let mut manager = program.local();
+        answer("cluster restore", RESTORE, READ_LOG, manager.restore(messages)).await
     };
-    let sent = send(&program, order, &options.file).await;
-    let mut restored = match sent {
-        Ok(restored) => restored,
-        Err(refusal) => {
-            // The folder is empty as yet; what stays would only be in the way of the next try.
-            let _ = contexts.remove(&context_name);
-            return Err(refusal);
-        }
-    };
-    let operator: EnrolResponse = restored.operator.take().unwrap_or_default();
-    let root = operator
-        .roots
-        .first()
-        .map_or_else(String::new, |der| backup::root(der));
-    context.keep(own, &operator)?;
-    contexts.select(&context_name)?;
-    app.print(&format!("{}\n", text::id(&restored.node_id)))?;
+    let restored = become_operator(app, restore, |it| it.operator.clone()).await?;
+    app.print_id(&restored.node_id)?;
     let raised = restored.raised.unwrap_or_default();
+    let (when, index, name) = (text::from_now(header.at), raised.from_index, restored.name);
     app.say(&format!(
-        "the cluster is up as it was {} (index {}); {} is its only manager",
-        text::distance(header.at, text::now_ms()),
-        raised.from_index,
-        restored.name
+        "the cluster is up as it was {when} (index {index}); {name} is its only manager"
     ));
-    app.say(&format!(
-        "your key is in the context '{context_name}', which is selected now"
-    ));
+    say_context(app);
+    let roots = restored.operator.unwrap_or_default().roots;
+    let root = roots.first().map_or_else(String::new, |der| backup::root(der));
     app.say(&format!(
         "its root is {root}: whoever knows the recovery key's public half can seal a file to it, so compare"
     ));
-    for line in meaning(&raised) {
-        app.say(&line);
-    }
+    say_consequences(app, &raised);
     app.say("images were not in the backup: push them again, or tasks that need one wait");
-    say_next(app, &advertise);
-    Ok(Exit::Done)
+    app.say(&format!(
+        "workers look for the old managers' addresses: one that {advertise} is not among joins again with a ticket"
+    ));
+    app.say("next: a rotation of the root begins by itself ('bulkhead cluster ca status'); make a backup when it is over,");
+    app.say("      and add managers: 'bulkhead cluster ticket create --role manager'");
+    Ok(())
 }
 
-async fn send(
-    program: &Connection,
-    order: RestoreOrder,
-    path: &std::path::Path,
-) -> Result<RestoreResponse, Refusal> {
-    let mut file = File::open(path).map_err(|error| {
-        Refusal::new(
-            Code::Unreadable,
-            path.display().to_string(),
-            error.to_string(),
-            "check the path",
-        )
-    })?;
-    // A file that cannot be read on ends the stream early, and the manager sees a backup that is cut.
-    let data = std::iter::from_fn(move || {
-        let mut chunk = Vec::with_capacity(limits::CHUNK_BYTES);
-        let read = file
-            .by_ref()
-            .take(limits::CHUNK_BYTES as u64)
-            .read_to_end(&mut chunk);
-        (read.ok()? > 0).then_some(Message::Data(chunk))
-    });
-    let messages = std::iter::once(Message::Order(order)).chain(data);
-    let messages = messages.map(|message| RestoreRequest {
-        message: Some(message),
-    });
-    let call = async { program.local().restore(tokio_stream::iter(messages)).await };
-    answer("cluster restore", RESTORE, READ_LOG, call).await
-}
-
-pub(super) async fn recover(options: Recover, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(super) async fn recover(options: Recover, app: &mut App<'_>) -> Result<(), Refusal> {
     let program = app.program()?;
     let seen = ask(&program, &options.forget, true).await?;
-    let raised = seen.raised.clone().unwrap_or_default();
+    let raised = seen.raised.unwrap_or_default();
+    let (id, name, index) = (text::id(&seen.cluster_id), seen.name, raised.from_index);
     app.say(&format!(
-        "the cluster {} would go on from {} alone, as of index {} and whatever else its log holds",
-        text::id(&seen.cluster_id),
-        seen.name,
-        raised.from_index
+        "the cluster {id} would go on from {name} alone, as of index {index} and whatever else its log holds"
     ));
-    for line in meaning(&raised) {
-        app.say(&line);
-    }
+    say_consequences(app, &raised);
     app.say(
         "what only the lost managers had committed is gone. If a majority of them can still be started, do that instead; \
          and make sure that they never run again once this is done: they would go on deciding on their own",
     );
     if options.dry_run {
-        return Ok(Exit::Done);
+        return Ok(());
     }
     app.confirm("Go on without the lost managers, for ever?")?;
     let begun = ask(&program, &options.forget, false).await?;
-    let raised = begun.raised.unwrap_or_default();
-    recovered(&program, raised.epoch).await?;
-    app.print(&format!("{}\n", text::id(&begun.cluster_id)))?;
+    let (epoch, name) = (begun.raised.unwrap_or_default().epoch, begun.name);
+    recovered(&program, epoch).await?;
+    app.print_id(&begun.cluster_id)?;
     app.say(&format!(
-        "the cluster is up at epoch {}; {} is its only manager",
-        raised.epoch, begun.name
+        "the cluster is up at epoch {epoch}; {name} is its only manager"
     ));
     app.say(
         "next: add managers ('bulkhead cluster ticket create --role manager'), each with an empty folder;",
     );
     app.say("      a rotation of the root begins by itself: 'bulkhead cluster ca status'");
-    Ok(Exit::Done)
+    Ok(())
 }
 
 async fn ask(program: &Connection, forget: &[String], dry_run: bool) -> Result<RecoverResponse, Refusal> {
-    let request = RecoverRequest {
-        dry_run,
-        forget: forget.to_vec(),
-    };
-    let call = async { program.local().recover(request).await };
+    let forget = forget.to_vec();
+    let call = async { program.local().recover(RecoverRequest { dry_run, forget }).await };
     answer("cluster recover", PREVIEW, READ_LOG, call).await
 }
 
@@ -227,13 +159,12 @@ async fn recovered(program: &Connection, epoch: u64) -> Result<(), Refusal> {
         if let Ok(status) = health::status(&mut program.local()).await
             && status.phase() == Phase::Member
         {
-            match status.epoch == epoch {
-                true if status.ready => return Ok(()),
-                true => {}
-                false => {
-                    let reason = "the manager is what it was: the recovery failed";
-                    return Err(Refusal::new(Code::Internal, "cluster recover", reason, help));
-                }
+            if status.epoch != epoch {
+                let reason = "the manager is what it was: the recovery failed";
+                return Err(Refusal::new(Code::Internal, "cluster recover", reason, help));
+            }
+            if status.ready {
+                return Ok(());
             }
         }
         sleep(LOOK).await;
@@ -242,50 +173,26 @@ async fn recovered(program: &Connection, epoch: u64) -> Result<(), Refusal> {
     Err(Refusal::new(Code::NotReady, "cluster recover", reason, help))
 }
 
-/// What it means for the others, line by line.
-fn meaning(raised: &Raised) -> Vec<String> {
-    let mut lines = Vec::new();
-    let now = text::now_ms();
-    if !raised.managers.is_empty() {
-        lines.push(format!(
-            "gone for ever: the managers {}; each may join again with a ticket and an empty folder",
-            raised.managers.join(", ")
+/// Says what the loss means for the other nodes.
+fn say_consequences(app: &mut App<'_>, raised: &Raised) {
+    let lists = [&raised.managers, &raised.forgotten, &raised.workers];
+    let [managers, forgotten, workers] = lists.map(|names| names.join(", "));
+    if !managers.is_empty() {
+        app.say(&format!(
+            "gone for ever: the managers {managers}; each may join again with a ticket and an empty folder"
         ));
     }
-    if !raised.forgotten.is_empty() {
-        lines.push(format!(
-            "forgotten, and their keys are dead: {}",
-            raised.forgotten.join(", ")
-        ));
+    if !forgotten.is_empty() {
+        app.say(&format!("forgotten, and their keys are dead: {forgotten}"));
     }
     if raised.new_root {
-        let workers = match raised.workers.as_slice() {
-            [] => String::new(),
-            workers => format!(": the workers and standbys {}", workers.join(", ")),
-        };
-        lines.push(format!(
-            "the root is new, since its signer outside cannot know this manager: everyone joins again with a ticket{workers}"
-        ));
-    } else if !raised.workers.is_empty() {
-        lines.push(format!(
-            "come back by themselves: {}; with a key that this state does not know yet only until {}",
-            raised.workers.join(", "),
-            match text::time(raised.return_until) {
-                serde_json::Value::String(at) => at,
-                _ => text::distance(raised.return_until, now),
-            }
-        ));
+        let said = "the root is new, since its signer outside cannot know this manager: everyone joins again with a ticket";
+        app.say(&text::joined(&[said, &workers], ": the workers and standbys "));
+    } else if !workers.is_empty() {
+        let until = text::date(raised.return_until);
+        app.say(&format!("come back by themselves: {workers}; with a key that this state does not know yet only until {until}"));
     }
     if raised.tickets > 0 {
-        lines.push(format!("void: {} tickets", raised.tickets));
+        app.say(&format!("void: {} tickets", raised.tickets));
     }
-    lines
-}
-
-fn say_next(app: &mut App<'_>, advertise: &str) {
-    app.say(&format!(
-        "workers look for the old managers' addresses: one that {advertise} is not among joins again with a ticket"
-    ));
-    app.say("next: a rotation of the root begins by itself ('bulkhead cluster ca status'); make a backup when it is over,");
-    app.say("      and add managers: 'bulkhead cluster ticket create --role manager'");
 }

@@ -12,12 +12,16 @@ use clap::Subcommand;
 use serde_json::json;
 use zeroize::Zeroizing;
 
+use super::NO_ENTROPY;
 use crate::app::App;
 use crate::connection::Control;
 use crate::input;
 use crate::new_file::{claim, give_up, unwritable};
 use crate::output::text;
-use crate::refusal::{Code, Exit, Refusal};
+use crate::refusal::{Code, OrRefuse as _, Refusal};
+
+/// What a refusal is about.
+const KEY: &str = "recovery key";
 
 /// What can be done with the recovery key.
 #[derive(Debug, Subcommand)]
@@ -35,33 +39,24 @@ pub(crate) enum RecoveryKeyVerb {
     Show,
 }
 
-pub(super) async fn run(verb: RecoveryKeyVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(super) async fn run(verb: RecoveryKeyVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     match verb {
         RecoveryKeyVerb::Create { output, replace } => create(&output, replace, app).await,
         RecoveryKeyVerb::Show => show(app).await,
     }
 }
 
-async fn create(path: &Path, replace: bool, app: &mut App<'_>) -> Result<Exit, Refusal> {
+async fn create(path: &Path, replace: bool, app: &mut App<'_>) -> Result<(), Refusal> {
     if app.global.socket.is_none() {
-        return Err(Refusal::new(
-            Code::BadField,
-            "--socket",
-            "who sets the recovery key can read every secret in the next backup, which no operator may",
-            "set it on a manager's own machine: --socket DIR/manager.sock",
-        ));
+        let reason =
+            "who sets the recovery key can read every secret in the next backup, which no operator may";
+        let help = "set it on a manager's own machine: --socket DIR/manager.sock";
+        return Err(Refusal::new(Code::BadField, "--socket", reason, help));
     }
     let mut connection = app.program()?;
     let mut file = claim(path)?;
     let made = async {
-        let key = RecoveryKey::generate(&SystemEntropy).map_err(|error| {
-            Refusal::new(
-                Code::Internal,
-                "recovery key",
-                error.to_string(),
-                "is /dev/urandom there?",
-            )
-        })?;
+        let key = RecoveryKey::generate(&SystemEntropy).or_refuse(Code::Internal, KEY, NO_ENTROPY)?;
         let cluster = text::id(&connection.status().await?.cluster_id);
         let content = Zeroizing::new(format!(
             "# Recovery key {} of the Bulkhead cluster {cluster}.\n\
@@ -78,49 +73,34 @@ async fn create(path: &Path, replace: bool, app: &mut App<'_>) -> Result<Exit, R
             public_key: key.public().to_vec(),
             replace,
         };
-        connection
-            .change("recovery key", request, Control::set_recovery_key)
-            .await?;
+        connection.change(KEY, request, Control::set_recovery_key).await?;
         Ok(key.fingerprint())
     };
-    let made: Result<String, Refusal> = made.await;
-    match made {
-        Ok(fingerprint) => {
-            app.say(&format!(
-                "the private half is in {}: copy it to a safe place, away from the managers, and more than once",
-                path.display()
-            ));
-            app.say("next: 'bulkhead cluster backup create -o FILE'");
-            app.print(&format!("{fingerprint}\n"))?;
-            Ok(Exit::Done)
+    let fingerprint = made.await.inspect_err(|refusal: &Refusal| {
+        // The cluster may have it: then this file is the only one that opens its backups.
+        if refusal.code() != Code::OutcomeUnknown {
+            give_up(path);
         }
-        Err(refusal) => {
-            // The cluster may have it: then this file is the only one that opens its backups.
-            if refusal.code() != Code::OutcomeUnknown {
-                give_up(path);
-            }
-            Err(refusal)
-        }
-    }
+    })?;
+    let path = path.display();
+    app.say(&format!(
+        "the private half is in {path}: copy it to a safe place, away from the managers, and more than once"
+    ));
+    app.say("next: 'bulkhead cluster backup create -o FILE'");
+    app.print(&format!("{fingerprint}\n"))
 }
 
-async fn show(app: &mut App<'_>) -> Result<Exit, Refusal> {
-    let status = app.connect()?.status().await?;
-    let Some(key) = status.recovery_key else {
-        return Err(Refusal::new(
-            Code::NoRecoveryKey,
-            "cluster",
-            "the cluster has no recovery key, so no backup can be made",
-            "make one on a manager's machine: bulkhead --socket DIR/manager.sock cluster recovery-key create -o FILE",
-        ));
+async fn show(app: &mut App<'_>) -> Result<(), Refusal> {
+    let Some(key) = app.connect()?.status().await?.recovery_key else {
+        let reason = "the cluster has no recovery key, so no backup can be made";
+        let help = "make one on a manager's machine: bulkhead --socket DIR/manager.sock cluster recovery-key create -o FILE";
+        return Err(Refusal::new(Code::NoRecoveryKey, "cluster", reason, help));
     };
     let fingerprint = recovery::fingerprint(&key.public);
-    let since = text::distance(key.since, text::now_ms());
     app.show(
-        || format!("{fingerprint}, in force since {since}\n"),
+        || format!("{fingerprint}, in force since {}\n", text::from_now(key.since)),
         || json!({ "fingerprint": fingerprint, "since": text::time(key.since) }),
-    )?;
-    Ok(Exit::Done)
+    )
 }
 
 /// Reads the private half from its file; '-' is stdin.
@@ -139,8 +119,6 @@ pub(super) fn read(path: &Path, app: &mut App<'_>) -> Result<RecoveryKey, Refusa
         true => input.text(),
         false => "",
     };
-    RecoveryKey::parse(content).map_err(|error| {
-        let help = "copy the file whole; the line that begins with BULKHEAD-RECOVERY-1 is the key";
-        Refusal::new(Code::BadField, &input.place, error.to_string(), help)
-    })
+    let help = "copy the file whole; the line that begins with BULKHEAD-RECOVERY-1 is the key";
+    RecoveryKey::parse(content).or_refuse(Code::BadField, &input.place, help)
 }

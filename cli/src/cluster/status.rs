@@ -1,108 +1,75 @@
 //! `cluster status`: one screen.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use bulkhead_identity::recovery::fingerprint;
-use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{ClusterStatus, MemberStatus};
 use serde_json::{Value, json};
 
 use super::ca;
 use crate::app::App;
-use crate::output::{table, text};
-use crate::refusal::{Exit, Refusal};
+use crate::output::{lines, table, text};
+use crate::refusal::Refusal;
 
-pub(super) async fn run(app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(super) async fn run(app: &mut App<'_>) -> Result<(), Refusal> {
     let status = app.connect()?.status().await?;
-    app.show(|| people(&status, text::now_ms()), || json(&status))?;
-    Ok(Exit::Done)
+    app.show(|| people(&status, text::now_ms()), || json(&status))
 }
 
 fn people(status: &ClusterStatus, now: i64) -> String {
-    let mut out = String::new();
-    let mut line = |key: &str, value: String| {
-        // Writing to a string cannot fail.
-        let _ = writeln!(out, "{key:<14}{}", printable(&value));
-    };
-    let lab = if status.lab {
-        ", a lab: faults may be injected"
-    } else {
-        ""
-    };
-    line("cluster", format!("{}{lab}", text::id(&status.cluster_id)));
+    let lab = status.lab.then_some(", a lab: faults may be injected");
+    let id = text::id(&status.cluster_id);
+    let mut out = vec![format!("cluster       {id}{}", lab.unwrap_or_default())];
     if status.stale {
-        line(
-            "STALE",
-            "the manager that answers hears no leader, so what follows may be old; 'bulkhead health' at its --socket says why"
-                .into(),
-        );
+        let why = "the manager that answers hears no leader, so what follows may be old; 'bulkhead health' at its --socket says why";
+        out.push(format!("STALE         {why}"));
     }
-    let leader = status.members.iter().find(|m| m.leader);
-    line(
-        "leader",
-        leader.map_or_else(|| "none known".into(), |m| format!("{} ({})", m.name, m.address)),
-    );
+    out.push(match status.members.iter().find(|m| m.leader) {
+        Some(leader) => format!("leader        {} ({})", leader.name, leader.address),
+        None => "leader        none known".to_owned(),
+    });
     let voters = status.members.iter().filter(|m| m.voter).count();
     let margin = match status.can_lose {
         0 => "can lose none".to_owned(),
         1 => "can lose 1 more manager".to_owned(),
         more => format!("can lose {more} more managers"),
     };
-    line(
-        "managers",
-        format!("{voters} of {} vote; {margin}", status.members.len()),
-    );
-    if let Some(advice) = advice(voters) {
-        line("", advice);
-    }
-    line(
-        "term",
-        format!(
-            "{}, commit {}, applied here {}",
-            status.term, status.index, status.applied
-        ),
-    );
-    line(
-        "tasks",
-        format!(
-            "{} running, {} pending",
-            status.running_tasks, status.pending_tasks
-        ),
-    );
-    line(
-        "certificates",
-        format!(
-            "{} trusted root{}; valid for {}; the first to end ends {}",
-            status.roots.len(),
-            if status.roots.len() == 1 { "" } else { "s" },
-            text::rough(Duration::from_millis(status.node_certificate_validity_ms)),
-            text::distance(status.oldest_certificate_not_after, now)
-        ),
-    );
-    for signer in &status.signers {
-        line("signer", ca::said(signer, now));
-    }
-    line("key ring", key_ring(status));
-    line("stores", stores(status));
-    line(
-        "backups",
-        match &status.recovery_key {
-            Some(key) => format!("sealed to the recovery key {}", fingerprint(&key.public)),
-            None => "none can be made: 'bulkhead cluster recovery-key create' comes first".into(),
-        },
-    );
-    if status.epoch > 1 {
-        line("epoch", epoch(status, now));
-    }
-    line("autolock", autolock(status));
-    let rows: Vec<Vec<String>> = status.members.iter().map(|m| row(m, status)).collect();
-    out.push('\n');
-    out.push_str(&table(
-        &["MEMBER", "NAME", "ADDRESS", "VOTES", "LOG", ""],
-        rows.iter().map(Vec::as_slice),
+    let managers = status.members.len();
+    out.push(format!("managers      {voters} of {managers} vote; {margin}"));
+    out.extend(advice(voters).map(|advice| format!("              {advice}")));
+    let (term, index, applied) = (status.term, status.index, status.applied);
+    out.push(format!(
+        "term          {term}, commit {index}, applied here {applied}"
     ));
-    out
+    let (running, pending) = (status.running_tasks, status.pending_tasks);
+    out.push(format!("tasks         {running} running, {pending} pending"));
+    out.push(format!("certificates  {}", certificates(status, now)));
+    for signer in &status.signers {
+        out.push(format!("signer        {}", ca::said(signer, now)));
+    }
+    out.push(format!("key ring      {}", key_ring(status)));
+    out.push(format!("stores        {}", stores(status)));
+    out.push(match &status.recovery_key {
+        Some(key) => format!(
+            "backups       sealed to the recovery key {}",
+            fingerprint(&key.public)
+        ),
+        None => "backups       none can be made: 'bulkhead cluster recovery-key create' comes first".into(),
+    });
+    if status.epoch > 1 {
+        out.push(format!("epoch         {}", epoch(status, now)));
+    }
+    out.push(format!("autolock      {}", autolock(status)));
+    let rows = status.members.iter().map(|m| row(m, status));
+    lines(&out) + "\n" + &table(&["MEMBER", "NAME", "ADDRESS", "VOTES", "LOG", ""], rows)
+}
+
+fn certificates(status: &ClusterStatus, now: i64) -> String {
+    let roots = status.roots.len();
+    let plural = if roots == 1 { "" } else { "s" };
+    let validity = text::rough(Duration::from_millis(status.node_certificate_validity_ms));
+    let end = text::distance(status.oldest_certificate_not_after, now);
+    format!("{roots} trusted root{plural}; valid for {validity}; the first to end ends {end}")
 }
 
 fn epoch(status: &ClusterStatus, now: i64) -> String {
@@ -110,62 +77,44 @@ fn epoch(status: &ClusterStatus, now: i64) -> String {
     if status.return_until <= now {
         return epoch;
     }
-    format!(
-        "{epoch}; a worker may come back with a key that is newer than the state: that ends {}",
-        text::distance(status.return_until, now)
-    )
+    let end = text::distance(status.return_until, now);
+    format!("{epoch}; a worker may come back with a key that is newer than the state: that ends {end}")
 }
 
 fn key_ring(status: &ClusterStatus) -> String {
-    match (status.key_ring_epochs, status.key_ring_left) {
-        (0 | 1, _) => status.key_ring.clone(),
-        (epochs, left) => format!(
-            "{}; {epochs} epochs are kept, {left} values are still under an older one",
-            status.key_ring
-        ),
+    let (ring, left) = (&status.key_ring, status.key_ring_left);
+    match status.key_ring_epochs {
+        0 | 1 => ring.clone(),
+        epochs => format!("{ring}; {epochs} epochs are kept, {left} values are still under an older one"),
     }
 }
 
 /// Which managers still have something on disk that was to go.
 pub(super) fn stores(status: &ClusterStatus) -> String {
-    let late: Vec<&str> = status
-        .members
-        .iter()
-        .filter(|m| m.resealed < status.reseal)
-        .map(|m| m.name.as_str())
-        .collect();
-    match late.as_slice() {
-        [] => "nothing is left on a manager's disk that was to go".to_owned(),
-        late => format!(
-            "older keys and entries are still on the disk of {}",
-            late.join(", ")
-        ),
+    let late = status.members.iter().filter(|m| m.resealed < status.reseal);
+    match Vec::from_iter(late.map(|m| &*m.name)).join(", ").as_str() {
+        "" => "nothing is left on a manager's disk that was to go".to_owned(),
+        late => format!("older keys and entries are still on the disk of {late}"),
     }
 }
 
 /// What happens to a manager that starts again, and which ones need another key than the newest.
 fn autolock(status: &ClusterStatus) -> String {
-    let said = if status.unlock_generation != 0 {
-        format!(
-            "on: a restarted manager waits for unlock key {}",
-            status.unlock_generation
-        )
-    } else {
-        "off: a restarted manager serves by itself".to_owned()
+    let mut said = match status.unlock_generation {
+        0 => "off: a restarted manager serves by itself".to_owned(),
+        key => format!("on: a restarted manager waits for unlock key {key}"),
     };
-    let pending = match status.unlock_pending {
-        0 => String::new(),
-        key => format!("; key {key} waits to be seen: run 'bulkhead cluster unlock-key show'"),
-    };
-    let others = status
-        .members
-        .iter()
-        .filter(|m| m.locked_with != status.unlock_generation)
-        .map(|m| match m.locked_with {
-            0 => format!("; {} is not locked yet", m.name),
-            key => format!("; {} still waits for key {key}", m.name),
-        });
-    [said, pending].into_iter().chain(others).collect()
+    if let key @ 1.. = status.unlock_pending {
+        said += &format!("; key {key} waits to be seen: run 'bulkhead cluster unlock-key show'");
+    }
+    for member in &status.members {
+        match member.locked_with {
+            key if key == status.unlock_generation => {}
+            0 => said += &format!("; {} is not locked yet", member.name),
+            key => said += &format!("; {} still waits for key {key}", member.name),
+        }
+    }
+    said
 }
 
 /// The arithmetic of a number of managers that is a bad one.
@@ -189,13 +138,9 @@ fn advice(voters: usize) -> Option<String> {
 }
 
 fn row(member: &MemberStatus, status: &ClusterStatus) -> Vec<String> {
-    let here = if member.node_id == status.node_id {
-        "answers"
-    } else {
-        ""
-    };
+    let is_here = member.node_id == status.node_id;
+    let here = if is_here { "answers" } else { "" };
     let role = if member.leader { "leader" } else { "" };
-    let words: Vec<&str> = [role, here].into_iter().filter(|word| !word.is_empty()).collect();
     let log = match member.matched {
         0 => "-".to_owned(),
         matched => matched.to_string(),
@@ -206,7 +151,7 @@ fn row(member: &MemberStatus, status: &ClusterStatus) -> Vec<String> {
         member.address.clone(),
         if member.voter { "yes" } else { "not yet" }.into(),
         log,
-        words.join(", "),
+        text::joined(&[role, here], ", "),
     ]
 }
 

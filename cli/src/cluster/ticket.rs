@@ -1,5 +1,6 @@
 //! `cluster ticket`: the rights to join.
 
+use std::ops::RangeInclusive;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::Duration;
@@ -15,12 +16,13 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use crate::app::App;
+use crate::command::duration_in;
 use crate::connection::{Connection, Control};
 use crate::field;
-use crate::noun::{self, Shown};
-use crate::output::{Filters, Format, document, text};
+use crate::noun::{self, Known, Shown};
+use crate::output::{Filters, text};
 use crate::quantity;
-use crate::refusal::{Code, Exit, Refusal};
+use crate::refusal::{Code, OrRefuse as _, Refusal};
 
 /// A ticket's text, which is a secret.
 pub(crate) type Ticket = Zeroizing<String>;
@@ -32,10 +34,7 @@ pub(crate) enum TicketVerb {
     Create(Create),
     /// Lists the tickets, without their secrets
     #[command(visible_alias = "list")]
-    Ls {
-        #[command(flatten)]
-        filters: Filters,
-    },
+    Ls(Filters),
     /// Makes tickets worthless; who joined with one stays
     #[command(visible_alias = "rm")]
     Revoke {
@@ -55,7 +54,7 @@ pub(crate) struct Create {
     #[arg(long, value_parser = any_role)]
     role: Role,
     /// How long it can be used
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = validity)]
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration_in(VALIDITIES))]
     ttl: Duration,
     /// How many may join with it
     #[arg(long, value_name = "COUNT", default_value_t = limits::TICKET_USES,
@@ -73,34 +72,21 @@ pub(crate) struct Create {
 }
 
 impl Create {
-    /// One ticket with the defaults.
-    pub(crate) fn plain(role: Role) -> Self {
+    /// A ticket for so many nodes, with the defaults.
+    pub(crate) fn for_uses(role: Role, uses: u32) -> Self {
         Self {
             role,
             ttl: limits::TICKET_VALIDITY,
-            uses: limits::TICKET_USES,
+            uses,
             label: Vec::new(),
             for_node: None,
             approve: false,
         }
     }
-
-    /// As [`Create::plain`], for several.
-    pub(crate) fn for_uses(role: Role, uses: u32) -> Self {
-        Self {
-            uses,
-            ..Self::plain(role)
-        }
-    }
 }
 
-fn validity(text: &str) -> Result<Duration, String> {
-    let ttl = quantity::duration(text).map_err(|e| e.one_line())?;
-    if ttl < Duration::from_secs(1) || ttl > limits::TICKET_VALIDITY_MAX {
-        return Err(format!("from 1s to {}", text::rough(limits::TICKET_VALIDITY_MAX)));
-    }
-    Ok(ttl)
-}
+/// How long a ticket may be valid.
+const VALIDITIES: RangeInclusive<Duration> = Duration::from_secs(1)..=limits::TICKET_VALIDITY_MAX;
 
 /// The role of a node.
 pub(crate) fn role(text: &str) -> Result<Role, String> {
@@ -119,52 +105,34 @@ fn any_role(text: &str) -> Result<Role, String> {
     }
 }
 
-pub(crate) async fn run(verb: TicketVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(verb: TicketVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     match verb {
         TicketVerb::Create(options) => create(options, app).await,
-        TicketVerb::Ls { filters } => {
-            noun::ls::<wire::Ticket>(app, &filters).await?;
-            Ok(Exit::Done)
-        }
+        TicketVerb::Ls(filters) => noun::ls::<wire::Ticket>(app, &filters).await,
         TicketVerb::Revoke { all: true, .. } => {
             app.confirm("Revoke all tickets?")?;
-            let request = RevokeAllTicketsRequest {
-                request_id: text::new_id().to_vec(),
-            };
-            let answer = app
-                .connect()?
-                .change(
-                    "cluster ticket revoke --all",
-                    request,
-                    Control::revoke_all_tickets,
-                )
-                .await?;
-            let ids: String = answer
-                .ids
-                .iter()
-                .map(|id| format!("{}\n", text::id(id)))
-                .collect();
-            app.print(&ids)?;
-            app.say(&format!("{} tickets were revoked", answer.ids.len()));
-            Ok(Exit::Done)
+            let (mut connection, place) = (app.connect()?, "cluster ticket revoke --all");
+            let request_id = text::new_id().to_vec();
+            let request = RevokeAllTicketsRequest { request_id };
+            let revoked = connection.change(place, request, Control::revoke_all_tickets);
+            let ids = revoked.await?.ids;
+            ids.iter().try_for_each(|id| app.print_id(id))?;
+            app.say(&format!("{} tickets were revoked", ids.len()));
+            Ok(())
         }
-        TicketVerb::Revoke { tickets, all: false } => {
-            noun::rm(app, wire::Ticket::ABOUT, &tickets, false, noun::id).await?;
-            Ok(Exit::Done)
+        TicketVerb::Revoke { tickets, .. } => {
+            noun::rm(app, wire::Ticket::ABOUT, &tickets, false, Known::ById).await
         }
     }
 }
 
 /// Asks the cluster for a ticket.
-pub(crate) async fn issue(
-    connection: &mut Connection,
-    options: &Create,
-) -> Result<CreateTicketResponse, Refusal> {
+async fn issue(connection: &mut Connection, options: &Create) -> Result<CreateTicketResponse, Refusal> {
     let request = CreateTicketRequest {
         request_id: text::new_id().to_vec(),
         ticket_id: text::new_id().to_vec(),
         role: options.role.into(),
-        ttl_ms: u64::try_from(options.ttl.as_millis()).unwrap_or(u64::MAX),
+        ttl_ms: quantity::in_millis(options.ttl),
         uses: options.uses,
         labels: options.label.clone(),
         for_node: options.for_node.clone().unwrap_or_default(),
@@ -181,27 +149,24 @@ pub(crate) async fn issue_for(connection: &mut Connection, role: Role, uses: u32
     Ok(Zeroizing::new(std::mem::take(&mut answer.ticket)))
 }
 
-pub(crate) async fn create(options: Create, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn create(options: Create, app: &mut App<'_>) -> Result<(), Refusal> {
     let mut answer = issue(&mut app.connect()?, &options).await?;
     let ticket: Ticket = Zeroizing::new(std::mem::take(&mut answer.ticket));
     let managers: Vec<&str> = answer.managers.iter().map(|m| m.address.as_str()).collect();
-    match app.global.format {
-        Some(format @ (Format::Json | Format::Jsonl | Format::Template(_))) => {
-            let value = json!({
-                "id": text::id(&answer.id), "ticket": ticket.as_str(), "role": text::role(options.role),
-                "expires_at": text::time(answer.expires_at), "uses": options.uses, "managers": managers,
-                "for_node": options.for_node, "approve": options.approve,
-            });
-            app.print(&document(&value, format))?;
-        }
-        Some(Format::Table) | None => app.print(&format!("{}\n", ticket.as_str()))?,
-    }
+    let json = || {
+        json!({
+            "id": text::id(&answer.id), "ticket": ticket.as_str(), "role": text::role(options.role),
+            "expires_at": text::time(answer.expires_at), "uses": options.uses, "managers": managers,
+            "for_node": options.for_node, "approve": options.approve,
+        })
+    };
+    app.show(|| format!("{}\n", ticket.as_str()), json)?;
     if !app.global.quiet {
         for line in next_steps(&options, answer.expires_at, &managers) {
             app.say(&line);
         }
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 /// What the holder does with a ticket.
@@ -216,26 +181,20 @@ fn next_steps(options: &Create, expires_at: i64, managers: &[&str]) -> Vec<Strin
         called.unwrap_or_default(),
         until.as_str().unwrap_or("it is revoked")
     );
-    let addresses = if managers.is_empty() {
-        "HOST:PORT".to_owned()
-    } else {
-        managers.join(" ")
-    };
     let command = match role {
-        Role::Operator => format!("  bulkhead operator join --ticket-file FILE {addresses}"),
+        Role::Operator => "operator join --ticket-file FILE",
         Role::Manager | Role::Standby => {
-            format!(
-                "  bulkhead cluster join --socket DIR/manager.sock --ticket-file FILE --advertise HOST:PORT {addresses}"
-            )
+            "cluster join --socket DIR/manager.sock --ticket-file FILE --advertise HOST:PORT"
         }
-        Role::Worker | Role::Unspecified => {
-            format!("  bulkhead cluster join --socket DIR/worker/worker.sock --ticket-file FILE {addresses}")
-        }
+        Role::Worker | Role::Unspecified => "cluster join --socket DIR/worker/worker.sock --ticket-file FILE",
     };
     let mut steps = vec![
         first,
         "put it into a file (or pipe it, with '-' as the file), and run there:".into(),
-        command,
+        format!(
+            "  bulkhead {command} {}",
+            text::or(&managers.join(" "), "HOST:PORT")
+        ),
     ];
     if options.approve {
         steps.push(
@@ -254,7 +213,7 @@ impl Shown for wire::Ticket {
             app.id_cell(&text::id(&self.id)),
             text::role(self.role()).into(),
             self.uses_left.to_string(),
-            text::distance(self.expires_at, text::now_ms()),
+            text::from_now(self.expires_at),
             text::or_dash(&self.for_node),
             match self.approve {
                 false => "-".into(),
@@ -274,7 +233,7 @@ impl Shown for wire::Ticket {
 
 /// Writes `manager/ticket` and `worker/ticket` for machines that join by themselves. Each role's lies in a folder of its
 /// own, so that workers can be shown theirs and never the managers'.
-pub(crate) async fn write_files(
+pub(super) async fn write_files(
     connection: &mut Connection,
     folder: &Path,
     uses: u32,
@@ -297,15 +256,8 @@ fn write_file(folder: &Path, ticket: &str) -> Result<(), Refusal> {
         }
         replace(&path, format!("{ticket}\n").as_bytes())
     };
-    write().map_err(|e: std::io::Error| {
-        let place = path.display().to_string();
-        Refusal::new(
-            Code::Unwritable,
-            place,
-            e.to_string(),
-            "name a folder that is there and writable",
-        )
-    })
+    let help = "name a folder that is there and writable";
+    write().or_refuse(Code::Unwritable, path.display(), help)
 }
 
 #[cfg(test)]
@@ -356,7 +308,7 @@ mod tests {
             ("0", false),
             ("10ms", false),
         ] {
-            assert_eq!(validity(text).is_ok(), good, "{text}");
+            assert_eq!(duration_in(VALIDITIES)(text).is_ok(), good, "{text}");
         }
     }
 }

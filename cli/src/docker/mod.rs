@@ -181,7 +181,7 @@ async fn answer(operator: &Operator, request: Request<Incoming>) -> Result<(Stat
             let why = "this socket changes nothing: begin it with 'bulkhead api docker --allow-changes', or use 'bulkhead service update' and 'bulkhead stack deploy'";
             return Err((StatusCode::FORBIDDEN, why.to_owned()));
         }
-        return change::change(operator, request, &path, &query).await;
+        return Box::pin(change::change(operator, request, &path, &query)).await;
     }
     let body = match parts(&path)[..] {
         ["_ping"] => Full::new(Bytes::from_static(b"OK")).boxed_unsync(),

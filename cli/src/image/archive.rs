@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufReader, Read, Seek, Write};
+use std::io::{self, BufReader, Read, Seek, Write};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
@@ -14,7 +14,6 @@ use sha2::Digest as _;
 
 use super::media;
 use super::read::ConfigFile;
-use crate::refusal::{Code, Refusal};
 
 /// Entries of an archive. A layout has a handful beside its layers; this bounds the table that is kept in memory.
 const ENTRIES: usize = 4_096;
@@ -45,16 +44,16 @@ impl Part {
     }
 
     /// The digest of what is left.
-    pub(super) fn digest(mut self) -> std::io::Result<Digest> {
+    pub(super) fn digest(mut self) -> io::Result<Digest> {
         let mut hasher = sha2::Sha256::new();
-        std::io::copy(&mut self, &mut hasher)?;
+        io::copy(&mut self, &mut hasher)?;
         Ok(Digest::from_bytes(hasher.finalize().into()))
     }
 }
 
 /// Read at its own place: clones of a descriptor share one.
 impl Read for Part {
-    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let most = usize::try_from(self.left).unwrap_or(usize::MAX).min(buffer.len());
         let got = self.file.read_at(&mut buffer[..most], self.at)?;
         self.at += got as u64;
@@ -67,53 +66,44 @@ impl Read for Part {
 pub(super) type Parts = BTreeMap<String, Part>;
 
 /// Opens an archive of any kind as an OCI layout.
-pub(super) fn open(file: File, name: &str) -> Result<Parts, Refusal> {
-    let mut archive = index(unpacked(file, name)?, name)?;
-    if archive.files.contains_key("oci-layout") || !archive.files.contains_key("manifest.json") {
-        return match archive.links.first_key_value() {
-            Some((link, _)) => Err(refuse(name, &format!("'{link}' is a link, not a file or folder"))),
-            None => Ok(archive.files),
+pub(super) fn open(file: File) -> io::Result<Parts> {
+    let Index { mut files, links } = index(unpacked(file)?)?;
+    if files.contains_key("oci-layout") || !files.contains_key("manifest.json") {
+        return match links.first_key_value() {
+            Some((link, _)) => refuse(format!("'{link}' is a link, not a file or folder")),
+            None => Ok(files),
         };
     }
-    for (link, target) in archive.links {
-        if let Some(part) = archive.files.get(&target).cloned() {
-            archive.files.insert(link, part);
+    for (link, target) in links {
+        if let Some(part) = files.get(&target).cloned() {
+            files.insert(link, part);
         }
     }
-    convert(&mut archive.files, name)?;
-    Ok(archive.files)
+    convert(&mut files).or_else(|why| refuse(format!("manifest.json of 'docker save': {why}")))?;
+    Ok(files)
 }
 
-fn refuse(name: &str, reason: &str) -> Refusal {
-    let help = "name what 'docker save' wrote, or a folder or tar in OCI layout: skopeo copy … oci-archive:FILE:NAME";
-    Refusal::new(Code::NotOciLayout, name, reason, help)
+fn refuse<T>(reason: impl Into<String>) -> io::Result<T> {
+    Err(io::Error::other(reason.into()))
 }
 
 /// The tar itself.
-fn unpacked(mut file: File, name: &str) -> Result<File, Refusal> {
+fn unpacked(mut file: File) -> io::Result<File> {
     let mut magic = [0; 6];
-    let unreadable = |cause: std::io::Error| refuse(name, &cause.to_string());
-    let got = file.read_at(&mut magic, 0).map_err(unreadable)?;
+    let got = file.read_at(&mut magic, 0)?;
     let source: Box<dyn Read + '_> = match &magic[..got] {
         [0x1f, 0x8b, ..] => Box::new(flate2::read::MultiGzDecoder::new(&mut file)),
-        [0x28, 0xb5, 0x2f, 0xfd, ..] => Box::new(zstd::Decoder::new(&mut file).map_err(unreadable)?),
-        [0xfd, b'7', b'z', b'X', b'Z', 0] => {
-            return Err(refuse(name, "it is compressed: unpack it with 'xz -d' first"));
-        }
-        [b'B', b'Z', b'h', ..] => {
-            return Err(refuse(name, "it is compressed: unpack it with 'bzip2 -d' first"));
-        }
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => Box::new(zstd::Decoder::new(&mut file)?),
+        [0xfd, b'7', b'z', b'X', b'Z', 0] => return refuse("it is compressed: unpack it with 'xz -d' first"),
+        [b'B', b'Z', b'h', ..] => return refuse("it is compressed: unpack it with 'bzip2 -d' first"),
         _ => return Ok(file),
     };
-    let mut tar = tempfile::tempfile().map_err(unreadable)?;
-    let written = std::io::copy(&mut source.take(UNPACKED_BYTES + 1), &mut tar);
-    let written =
-        written.map_err(|cause| refuse(name, &format!("it cannot be unpacked into $TMPDIR: {cause}")))?;
-    if written > UNPACKED_BYTES {
-        return Err(refuse(name, "it unpacks to more than 64 GiB"));
+    let mut tar = tempfile::tempfile()?;
+    match io::copy(&mut source.take(UNPACKED_BYTES + 1), &mut tar) {
+        Ok(..=UNPACKED_BYTES) => tar.rewind().map(|()| tar),
+        Ok(_) => refuse("it unpacks to more than 64 GiB"),
+        Err(cause) => refuse(format!("it cannot be unpacked into $TMPDIR: {cause}")),
     }
-    tar.rewind().map_err(unreadable)?;
-    Ok(tar)
 }
 
 struct Index {
@@ -123,17 +113,15 @@ struct Index {
 }
 
 /// Notes where each regular file of a tar begins. Devices and paths that climb are refused: no layout has any.
-fn index(file: File, name: &str) -> Result<Index, Refusal> {
-    let refuse = |reason: &str| refuse(name, reason);
+fn index(file: File) -> io::Result<Index> {
     let shared = Arc::new(file);
     let mut archive = tar::Archive::new(&*shared);
     let (mut files, mut links) = (BTreeMap::new(), BTreeMap::new());
-    let entries = archive.entries_with_seek().map_err(|e| refuse(&e.to_string()))?;
-    for (count, entry) in entries.enumerate() {
+    for (count, entry) in archive.entries_with_seek()?.enumerate() {
         if count == ENTRIES {
-            return Err(refuse(&format!("it has more than {ENTRIES} entries")));
+            return refuse(format!("it has more than {ENTRIES} entries"));
         }
-        let entry = entry.map_err(|e| refuse(&e.to_string()))?;
+        let entry = entry?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let path = text(&entry.path_bytes());
         let path = path.strip_prefix("./").unwrap_or(&path);
@@ -145,10 +133,10 @@ fn index(file: File, name: &str) -> Result<Index, Refusal> {
                 links.insert(path.to_owned(), beside(path, &target));
                 continue;
             }
-            other => return Err(refuse(&format!("'{path}' is a {other:?}, not a file or folder"))),
+            other => return refuse(format!("'{path}' is a {other:?}, not a file or folder")),
         }
         if path.starts_with('/') || path.split('/').any(|part| matches!(part, "" | "." | "..")) {
-            return Err(refuse(&format!("'{path}' is not a plain relative path")));
+            return refuse(format!("'{path}' is not a plain relative path"));
         }
         let part = Part {
             file: shared.clone(),
@@ -156,7 +144,7 @@ fn index(file: File, name: &str) -> Result<Index, Refusal> {
             left: entry.size(),
         };
         if files.insert(path.to_owned(), part).is_some() {
-            return Err(refuse(&format!("'{path}' is there twice")));
+            return refuse(format!("'{path}' is there twice"));
         }
     }
     Ok(Index { files, links })
@@ -186,65 +174,45 @@ struct Saved {
 }
 
 /// Adds what an OCI layout has to an archive of `docker save`; its layers and configurations are the same.
-fn convert(files: &mut Parts, name: &str) -> Result<(), Refusal> {
-    let malformed = |reason: String| refuse(name, &format!("manifest.json of 'docker save': {reason}"));
-    let listed = files["manifest.json"].clone();
-    if listed.size() > limits::MANIFEST_BYTES as u64 {
-        return Err(malformed("it is too long".into()));
+fn convert(files: &mut Parts) -> io::Result<()> {
+    let saved = files.clone();
+    let part = |path: &str| match saved.get(path) {
+        Some(part) => Ok(part.clone()),
+        None => refuse(format!("it names '{path}', which is not there")),
+    };
+    let images = part("manifest.json")?;
+    if images.size() > limits::MANIFEST_BYTES as u64 {
+        return refuse("it is too long");
     }
-    let saved: Vec<Saved> =
-        serde_json::from_reader(BufReader::new(listed)).map_err(|e| malformed(e.to_string()))?;
-    let mut made = Vec::new();
-    for image in saved {
+    let mut listed = Vec::new();
+    for image in serde_json::from_reader::<_, Vec<Saved>>(BufReader::new(images))? {
         // Before their content is read, as often as they are named.
         if image.layers.len() > limits::IMAGE_LAYERS {
-            return Err(malformed(format!(
-                "an image has more than {} layers",
-                limits::IMAGE_LAYERS
-            )));
+            return refuse(format!("an image has more than {} layers", limits::IMAGE_LAYERS));
         }
-        let mut part = |path: &String| {
-            let part = files.get(path).cloned();
-            part.ok_or_else(|| malformed(format!("it names '{path}', which is not there")))
-        };
         let config = part(&image.config)?;
-        let layers: Vec<Part> = image.layers.iter().map(&mut part).collect::<Result<_, _>>()?;
-        made.push((config, layers, image.repo_tags.unwrap_or_default()));
-    }
-    describe(files, made).map_err(|cause| refuse(name, &format!("it cannot be converted: {cause}")))
-}
-
-fn describe(files: &mut Parts, images: Vec<(Part, Vec<Part>, Vec<String>)>) -> std::io::Result<()> {
-    let mut listed = Vec::new();
-    for (config, layers, tags) in images {
         let said = diff_ids(&config);
         let config = blob(files, media::CONFIG, config, None)?;
-        let described = layers.into_iter().enumerate().map(|(at, layer)| {
+        let mut layers = Vec::new();
+        for (at, path) in image.layers.iter().enumerate() {
+            let layer = part(path)?;
             let said = said.get(at).copied().filter(|_| is_plain_tar(&layer));
-            blob(files, media_type(&layer)?, layer, said)
-        });
-        let layers: Vec<Value> = described.collect::<Result<_, _>>()?;
-        let manifest =
-            json!({ "schemaVersion": 2, "mediaType": media::MANIFEST, "config": config, "layers": layers });
-        let manifest = blob(files, media::MANIFEST, document(&manifest)?, None)?;
-        let names = tags.iter().map(|tag| json!({ media::REF_NAME: tag }));
-        let names: Vec<Value> = if tags.is_empty() {
-            vec![json!({})]
-        } else {
-            names.collect()
-        };
-        listed.extend(names.into_iter().map(|name| {
-            let mut descriptor = manifest.clone();
-            descriptor["annotations"] = name;
-            descriptor
-        }));
+            layers.push(blob(files, media_type(&layer)?, layer, said)?);
+        }
+        let manifest = document(&media::manifest(&config, &layers))?;
+        let mut manifest = blob(files, media::MANIFEST, manifest, None)?;
+        let tags = image.repo_tags.unwrap_or_default();
+        if tags.is_empty() {
+            listed.push(manifest.clone());
+        }
+        for tag in tags {
+            manifest["annotations"] = json!({ media::REF_NAME: tag });
+            listed.push(manifest.clone());
+        }
     }
-    let index = document(&json!({ "schemaVersion": 2, "manifests": listed }))?;
-    files.insert("index.json".into(), index);
-    files.insert(
-        "oci-layout".into(),
-        document(&json!({ "imageLayoutVersion": "1.0.0" }))?,
-    );
+    let index = json!({ "schemaVersion": 2, "manifests": listed });
+    files.insert("index.json".into(), document(&index.to_string())?);
+    files.insert("oci-layout".into(), document(media::LAYOUT)?);
     Ok(())
 }
 
@@ -263,25 +231,24 @@ fn is_plain_tar(layer: &Part) -> bool {
 
 /// Puts a part where layouts have it, and describes it. A digest that is `said` saves reading it here; it is held against the content
 /// before anything is sent.
-fn blob(files: &mut Parts, media_type: &str, part: Part, said: Option<Digest>) -> std::io::Result<Value> {
+fn blob(files: &mut Parts, media_type: &str, part: Part, said: Option<Digest>) -> io::Result<Value> {
     let size = part.size();
     let digest = said.map_or_else(|| part.clone().digest(), Ok)?;
-    files.insert(format!("blobs/sha256/{}", digest.hex()), part);
-    Ok(json!({ "mediaType": media_type, "digest": digest.to_string(), "size": size }))
+    files.insert(media::path(digest), part);
+    Ok(media::descriptor(media_type, digest, size))
 }
 
-fn media_type(layer: &Part) -> std::io::Result<&'static str> {
+fn media_type(layer: &Part) -> io::Result<&'static str> {
     let mut magic = [0; 4];
     let got = layer.clone().read(&mut magic)?;
     Ok(match &magic[..got] {
-        [0x1f, 0x8b, ..] => media::LAYERS[1],
-        [0x28, 0xb5, 0x2f, 0xfd] => media::LAYERS[2],
+        [0x1f, 0x8b, ..] => media::LAYER_GZIP,
+        [0x28, 0xb5, 0x2f, 0xfd] => media::LAYER_ZSTD,
         _ => media::LAYER,
     })
 }
 
-fn document(content: &Value) -> std::io::Result<Part> {
-    let content = content.to_string();
+fn document(content: &str) -> io::Result<Part> {
     let mut file = tempfile::tempfile()?;
     file.write_all(content.as_bytes())?;
     Ok(Part::whole(file, content.len() as u64))
@@ -291,6 +258,7 @@ fn document(content: &Value) -> std::io::Result<Part> {
 mod tests {
     use super::*;
     use crate::image::read::Layout;
+    use crate::refusal::Code;
 
     /// What `docker save` of version 1.10 to 24 writes: a folder for each layer, and links where two are the same.
     fn saved(layers: &[&str]) -> Vec<u8> {

@@ -1,7 +1,5 @@
 //! Is this file a program that runs alone? Reads the ELF header and the program headers, nothing else.
 
-/// Architectures that images are made for, by ELF machine number (System V ABI, `e_machine`).
-const MACHINES: &[(u16, &str)] = &[(62, "amd64"), (183, "arm64")];
 const EXECUTABLE: u16 = 2;
 const SHARED: u16 = 3; // position-independent programs too
 const INTERPRETER: u32 = 3; // PT_INTERP: the program asks for a dynamic linker
@@ -10,53 +8,38 @@ const PROGRAM_HEADER_BYTES: usize = 56;
 
 /// The OCI architecture of a static 64-bit program, or why it is none.
 pub(super) fn static_architecture(file: &[u8]) -> Result<&'static str, &'static str> {
-    let header = file
-        .get(..HEADER_BYTES)
-        .ok_or("it is too short to be a program")?;
+    let too_short = "it is too short to be a program";
+    let header: &[u8; HEADER_BYTES] = file.first_chunk().ok_or(too_short)?;
     if header[..4] != *b"\x7fELF" {
         return Err("it is not an ELF file; a script needs its interpreter in the image");
     }
     if header[4..6] != [2, 1] {
         return Err("it is not a 64-bit little-endian program");
     }
-    if !matches!(half(header, 16), Some(EXECUTABLE | SHARED)) || word64(header, 24) == Some(0) {
+    let half = |at: usize| u16::from_le_bytes([header[at], header[at + 1]]);
+    let word = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| header[at + byte]));
+    if !matches!(half(16), EXECUTABLE | SHARED) || word(24) == 0 {
         return Err("it is a library or an object file, it has no entry point");
     }
-    let machine = half(header, 18);
-    let architecture = MACHINES
-        .iter()
-        .find(|(number, _)| Some(*number) == machine)
-        .map(|(_, name)| *name)
-        .ok_or("it is for another processor than amd64 or arm64")?;
-    let damaged = "its program headers lie outside the file";
-    let start = word64(header, 32)
-        .and_then(|at| usize::try_from(at).ok())
-        .ok_or(damaged)?;
-    if half(header, 54).map(usize::from) != Some(PROGRAM_HEADER_BYTES) {
+    // System V ABI, `e_machine`.
+    let architecture = match half(18) {
+        62 => "amd64",
+        183 => "arm64",
+        _ => return Err("it is for another processor than amd64 or arm64"),
+    };
+    if usize::from(half(54)) != PROGRAM_HEADER_BYTES {
         return Err("its program headers have an unknown size");
     }
-    for index in 0..usize::from(half(header, 56).unwrap_or(0)) {
-        let at = index
-            .checked_mul(PROGRAM_HEADER_BYTES)
-            .and_then(|offset| start.checked_add(offset));
-        let kind = at
-            .and_then(|at| file.get(at..at.checked_add(4)?))
-            .and_then(|bytes| bytes.try_into().ok())
-            .map(u32::from_le_bytes)
-            .ok_or(damaged)?;
-        if kind == INTERPRETER {
+    let start = usize::try_from(word(32)).ok();
+    let headers = start.and_then(|start| file.get(start..)).unwrap_or_default();
+    let mut headers = headers.chunks(PROGRAM_HEADER_BYTES);
+    for _ in 0..half(56) {
+        let kind = headers.next().and_then(|header| header.first_chunk());
+        if u32::from_le_bytes(*kind.ok_or("its program headers lie outside the file")?) == INTERPRETER {
             return Err("it is dynamically linked: it would not find its libraries in the image");
         }
     }
     Ok(architecture)
-}
-
-fn half(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_le_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
-}
-
-fn word64(bytes: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
 #[cfg(test)]

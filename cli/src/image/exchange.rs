@@ -5,7 +5,7 @@ use std::path::Path;
 use bulkhead_proto::wire::{Image, PullImageRequest, PullImageResponse, PulledBlob, PushImageRequest};
 use tonic::{Response, Status, Streaming};
 
-use super::verb::PUSHES;
+use super::verb::{PUSHES, digest};
 use crate::app::App;
 use crate::connection::{Connection, Control, Effect, Patience};
 use crate::output::{Progress, ProgressKind, text};
@@ -17,7 +17,7 @@ pub(super) async fn pull(
     connection: &mut Connection,
     image: &str,
     tag: Option<String>,
-) -> Result<String, Refusal> {
+) -> Result<Vec<u8>, Refusal> {
     let request = PullImageRequest {
         request_id: text::new_id().to_vec(),
         image_id: text::new_id().to_vec(),
@@ -47,10 +47,7 @@ pub(super) async fn push_out(app: &mut App<'_>, image: String, to: Option<String
     let call = async |mut control: Control| control.push_image(request.clone()).await;
     follow(&mut app.progress(), &mut connection, &format!("image {to}"), call).await?;
     let name = to.split('@').next().unwrap_or_default();
-    app.print(&format!(
-        "{name}@sha256:{}\n",
-        crate::node::hex(&found.manifest_digest)
-    ))
+    app.print(&format!("{name}@{}\n", digest(&found.manifest_digest)))
 }
 
 /// Shows how far a manager is, until it is done; the id that it answers.
@@ -59,18 +56,17 @@ async fn follow(
     connection: &mut Connection,
     place: &str,
     call: impl AsyncFn(Control) -> Result<Response<Streaming<PullImageResponse>>, Status>,
-) -> Result<String, Refusal> {
+) -> Result<Vec<u8>, Refusal> {
     let mut tries = 0;
     loop {
-        let mut parts = connection
-            .call(Effect::Change, Patience::for_blobs(), place, &call)
-            .await?;
+        let begun = connection.call(Effect::Change, Patience::BLOBS, place, &call);
+        let mut parts = begun.await?;
         let broken = loop {
             match parts.message().await {
                 Ok(Some(part)) => {
                     part.blobs.iter().for_each(|blob| show(progress, blob));
                     if let Some(done) = part.done {
-                        return Ok(text::id(&done.id));
+                        return Ok(done.id);
                     }
                 }
                 Ok(None) => {

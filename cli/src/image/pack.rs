@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::{elf, media};
 use crate::command::{numeric_user, variable};
-use crate::refusal::{Code, Refusal};
+use crate::refusal::{Code, OrRefuse as _, Refusal};
 
 /// Unprivileged by default: `nobody` is shared by other software, this number is not.
 const USER: &str = "65532:65532";
@@ -48,20 +48,14 @@ pub(crate) struct Packed {
 
 /// Packs `program`; refuses what could not run alone.
 pub(crate) fn pack(program: &[u8], options: &PackOptions) -> Result<Packed, Refusal> {
-    let architecture = elf::static_architecture(program).map_err(|reason| {
-        let help = "link it statically: a musl target, or -C target-feature=+crt-static";
-        Refusal::new(Code::NotStaticProgram, &options.program_name, reason, help)
-    })?;
     let name = &options.program_name;
+    let help = "link it statically: a musl target, or -C target-feature=+crt-static";
+    let architecture = elf::static_architecture(program).or_refuse(Code::NotStaticProgram, name, help)?;
     if name.is_empty() || name.len() > 90 || name.contains(['/', '\0']) || matches!(name.as_str(), "." | "..")
     {
         let help = "rename the file: at most 90 bytes, no '/'";
-        return Err(Refusal::new(
-            Code::BadField,
-            "program",
-            format!("'{name}' is no file name"),
-            help,
-        ));
+        let reason = format!("'{name}' is no file name");
+        return Err(Refusal::new(Code::BadField, "program", reason, help));
     }
 
     let path = format!("{FOLDER}/{name}");
@@ -106,23 +100,19 @@ fn layout(
         "rootfs": { "type": "layers", "diff_ids": [Digest::of(layer).to_string()] },
     })
     .to_string();
-    let manifest = json!({
-        "schemaVersion": 2,
-        "mediaType": media::MANIFEST,
-        "config": descriptor(media::CONFIG, config.as_bytes()),
-        "layers": [descriptor(media::LAYER, layer)],
-    })
-    .to_string();
-    let mut listed = descriptor(media::MANIFEST, manifest.as_bytes());
+    let described = |kind, content: &[u8]| media::descriptor(kind, Digest::of(content), content.len() as u64);
+    let layers = [described(media::LAYER, layer)];
+    let manifest = media::manifest(&described(media::CONFIG, config.as_bytes()), &layers);
+    let mut listed = described(media::MANIFEST, manifest.as_bytes());
     listed["platform"] = json!({ "architecture": architecture, "os": "linux" });
     if let Some(reference) = reference {
         listed["annotations"] = json!({ media::REF_NAME: reference });
     }
     let index = json!({ "schemaVersion": 2, "mediaType": media::INDEX, "manifests": [listed] }).to_string();
 
-    let blob = |content: &[u8]| format!("blobs/sha256/{}", Digest::of(content).hex());
+    let blob = |content: &[u8]| media::path(Digest::of(content));
     let files: [(&str, &[u8]); 5] = [
-        ("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#),
+        ("oci-layout", media::LAYOUT.as_bytes()),
         ("index.json", index.as_bytes()),
         (&blob(manifest.as_bytes()), manifest.as_bytes()),
         (&blob(config.as_bytes()), config.as_bytes()),
@@ -138,10 +128,6 @@ fn layout(
 fn refuse(e: std::io::Error) -> Refusal {
     let help = "give the program a shorter, plain name";
     Refusal::new(Code::BadField, "archive", e.to_string(), help)
-}
-
-fn descriptor(media_type: &str, content: &[u8]) -> serde_json::Value {
-    json!({ "mediaType": media_type, "digest": Digest::of(content).to_string(), "size": content.len() })
 }
 
 /// A tar of files, and of folders where there is no content. Nothing in it says when and where it was made.

@@ -16,12 +16,14 @@ use serde::Deserialize;
 
 use super::archive::{self, Part, Parts};
 use super::media;
-use crate::refusal::{Code, Refusal};
+use crate::refusal::{Code, OrRefuse as _, Refusal};
 
 /// Index in index (image-spec, image-index.md allows it): one level is what multi-platform images use.
 const INDEX_DEPTH: usize = 2;
 /// What a cluster of these programs can run.
 const ARCHITECTURE: &str = "amd64";
+/// What to do about a damaged image.
+const GET_AGAIN: &str = "fetch or build the image again";
 
 /// A descriptor (image-spec, descriptor.md), with the fields that are used.
 #[derive(Debug, Clone, Deserialize)]
@@ -157,13 +159,12 @@ impl Layout {
     /// Opens a layout's folder, or an archive.
     pub(crate) fn open(path: &Path) -> Result<Self, Refusal> {
         let name = path.display().to_string();
-        let unreadable =
-            |e: std::io::Error| Refusal::new(Code::Unreadable, &name, e.to_string(), "check the path");
-        let folder = path.metadata().map_err(unreadable)?.is_dir();
-        let content = if folder {
+        let help = "name what 'docker save' wrote, or a folder or tar in OCI layout: skopeo copy … oci-archive:FILE:NAME";
+        let content = if path.metadata().or_unreadable(path)?.is_dir() {
             Content::Folder(path.to_owned())
         } else {
-            Content::Archive(archive::open(File::open(path).map_err(unreadable)?, &name)?)
+            let parts = archive::open(File::open(path).or_unreadable(path)?);
+            Content::Archive(parts.or_refuse(Code::NotOciLayout, &name, help)?)
         };
         Ok(Self { name, content })
     }
@@ -171,10 +172,12 @@ impl Layout {
     /// Finds the image called `wanted` (or the only one), and reads its layers to check them.
     pub(crate) fn verify(&self, wanted: Option<&str>) -> Result<Manifest, Refusal> {
         let image = self.find(wanted)?;
-        image
-            .layers
-            .iter()
-            .try_for_each(|layer| self.check(&layer.blob))?;
+        for Layer { blob, .. } in &image.layers {
+            let digest = self.blob(blob)?.digest();
+            if digest.map_err(|e| self.unreadable(&blob.digest.to_string(), &e))? != blob.digest {
+                return Err(self.damaged(blob));
+            }
+        }
         let left_out = Some(self.examine(&image)?);
         Ok(Manifest { left_out, ..image })
     }
@@ -182,27 +185,20 @@ impl Layout {
     /// Reads the layers as a worker does that unpacks them, and refuses what it would refuse. Answers how many devices and pipes no
     /// task will see.
     pub(crate) fn examine(&self, image: &Manifest) -> Result<u64, Refusal> {
-        let of = image.layers.len();
-        let examined = (1..).zip(&image.layers).map(|(number, layer)| {
-            let place = || format!("{}, layer {number} of {of}, {}", self.name, layer.blob.digest);
-            let blob = self.blob(&layer.blob)?;
-            let summary = bulkhead_layer::check(blob, layer.compression, layer.hash()).map_err(|error| {
-                let help = "build the image again without it";
-                Refusal::new(Code::UnsupportedImage, place(), error.to_string(), help)
-            })?;
-            match summary.digest {
-                Some(digest) if digest != layer.diff.hex() => {
-                    let reason = format!(
-                        "it holds sha256:{digest}, not the {} that the image names",
-                        layer.diff
-                    );
-                    let help = "fetch or build the image again";
-                    Err(Refusal::new(Code::DamagedBlob, place(), reason, help))
-                }
-                _ => Ok(summary.left_out),
+        let (of, mut left_out) = (image.layers.len(), 0);
+        for (number, layer) in (1..).zip(&image.layers) {
+            let place = format!("{}, layer {number} of {of}, {}", self.name, layer.blob.digest);
+            let summary = bulkhead_layer::check(self.blob(&layer.blob)?, layer.compression, layer.hash());
+            let help = "build the image again without it";
+            let summary = summary.or_refuse(Code::UnsupportedImage, &place, help)?;
+            if let Some(found) = summary.digest.filter(|it| *it != layer.diff.hex()) {
+                let named = layer.diff;
+                let reason = format!("it holds sha256:{found}, not the {named} that the image names");
+                return Err(Refusal::new(Code::DamagedBlob, place, reason, GET_AGAIN));
             }
-        });
-        examined.sum()
+            left_out += summary.left_out;
+        }
+        Ok(left_out)
     }
 
     /// Finds the image called `wanted`, or the only one. Its layers are there and as long as they should be.
@@ -220,46 +216,30 @@ impl Layout {
 
         let (manifest, bytes) = self.document(&listed)?;
         let parsed: ManifestFile = self.json("manifest", &bytes)?;
-        let unsupported = |reason: &str, help: &str| Err(self.unsupported(reason, help));
         if parsed.config.media_type != media::CONFIG {
             let reason = format!("its config is a '{}'", parsed.config.media_type);
             let help = "load a container image in OCI format: skopeo copy … oci:FOLDER:NAME converts";
-            return unsupported(&reason, help);
+            return self.unsupported(&reason, help);
         }
-        if parsed.layers.len() > limits::IMAGE_LAYERS {
-            let reason = format!(
-                "{} layers; the limit is {}",
-                parsed.layers.len(),
-                limits::IMAGE_LAYERS
-            );
-            return unsupported(&reason, "squash the image");
-        }
-        let mut layers = parsed.layers.iter();
-        if let Some(odd) = layers.find(|it| !media::LAYERS.contains(&&*it.media_type)) {
-            let reason = format!("a layer is a '{}'", odd.media_type);
-            return unsupported(&reason, "layers are tar, tar+gzip or tar+zstd");
+        let (count, limit) = (parsed.layers.len(), limits::IMAGE_LAYERS);
+        if count > limit {
+            let reason = format!("{count} layers; the limit is {limit}");
+            return self.unsupported(&reason, "squash the image");
         }
         let (config, bytes) = self.document(&parsed.config)?;
         let about: ConfigFile = self.json("config", &bytes)?;
         if !about.platform.fits() {
             let Platform { os, architecture } = &about.platform;
             let reason = format!("it is for {os}/{architecture}");
-            return unsupported(&reason, "load an image for linux/amd64");
+            return self.unsupported(&reason, "load an image for linux/amd64");
         }
         let diff_ids = about.diff_ids();
-        if diff_ids.len() != parsed.layers.len() {
+        if diff_ids.len() != count {
             let reason = "its config does not name each layer's content by SHA-256";
-            return unsupported(reason, "build the image again");
+            return self.unsupported(reason, "build the image again");
         }
-        let layers = parsed.layers.iter().zip(diff_ids).map(|(layer, diff)| {
-            let packed = media::LAYERS.iter().position(|it| *it == layer.media_type);
-            Ok(Layer {
-                blob: self.layer(layer)?,
-                compression: [Compression::None, Compression::Gzip, Compression::Zstd][packed.unwrap_or(0)],
-                diff,
-            })
-        });
-        let layers: Result<_, _> = layers.collect();
+        let layers = parsed.layers.iter().zip(diff_ids);
+        let layers: Result<_, _> = layers.map(|(layer, diff)| self.layer(layer, diff)).collect();
         Ok(Manifest {
             reference,
             manifest,
@@ -280,15 +260,13 @@ impl Layout {
                 match index.manifests.into_iter().find(ours) {
                     Some(found) => self.resolve(found, depth - 1),
                     None => {
-                        let reason = "it has no manifest for linux/amd64";
-                        Err(self.unsupported(reason, "build it for linux/amd64"))
+                        self.unsupported("it has no manifest for linux/amd64", "build it for linux/amd64")
                     }
                 }
             }
             other => {
                 let reason = format!("index.json lists a '{other}' where a manifest is due");
-                let help = "convert it to OCI format: skopeo copy … oci:FOLDER:NAME";
-                Err(self.unsupported(&reason, help))
+                self.unsupported(&reason, "convert it to OCI format: skopeo copy … oci:FOLDER:NAME")
             }
         }
     }
@@ -296,43 +274,46 @@ impl Layout {
     /// A small blob in memory, checked.
     fn document(&self, descriptor: &Descriptor) -> Result<(Blob, Vec<u8>), Refusal> {
         let blob = self.described(descriptor, limits::MANIFEST_BYTES as u64, "build the image again")?;
-        let bytes = self.whole(&path_of(&blob), blob.size)?;
+        let bytes = self.whole(&media::path(blob.digest), blob.size)?;
         match bytes.len() as u64 == blob.size && Digest::of(&bytes) == blob.digest {
             true => Ok((blob, bytes)),
             false => Err(self.damaged(&blob)),
         }
     }
 
-    /// A blob of any size.
-    fn layer(&self, descriptor: &Descriptor) -> Result<Blob, Refusal> {
+    /// A layer of a known media type, whose blob is there and has the right size.
+    fn layer(&self, descriptor: &Descriptor, diff: Digest) -> Result<Layer, Refusal> {
+        let help = "layers are tar, tar+gzip or tar+zstd";
+        let compression = match descriptor.media_type.as_str() {
+            media::LAYER => Compression::None,
+            media::LAYER_GZIP => Compression::Gzip,
+            media::LAYER_ZSTD => Compression::Zstd,
+            other => return self.unsupported(&format!("a layer is a '{other}'"), help),
+        };
         let blob = self.described(descriptor, limits::BLOB_BYTES, "make the layer smaller")?;
-        match self.blob(&blob)?.size() == blob.size {
-            true => Ok(blob),
-            false => Err(self.damaged(&blob)),
+        if self.blob(&blob)?.size() != blob.size {
+            return Err(self.damaged(&blob));
         }
+        Ok(Layer {
+            blob,
+            compression,
+            diff,
+        })
     }
 
     /// What a descriptor says of a blob, which has at most so many bytes.
     fn described(&self, descriptor: &Descriptor, limit: u64, help: &str) -> Result<Blob, Refusal> {
-        let digest = descriptor.digest.parse();
-        let digest: Digest = digest.map_err(|e: bulkhead_proto::ids::ParseDigestError| {
-            self.unsupported(&e.to_string(), "build it with SHA-256 digests")
-        })?;
+        let digest = descriptor.digest.parse::<Digest>();
+        let digest = digest.or_refuse(
+            Code::UnsupportedImage,
+            &self.name,
+            "build it with SHA-256 digests",
+        )?;
         let size = descriptor.size;
         if size > limit {
-            let reason = format!("{digest} has {size} bytes; the limit is {limit}");
-            return Err(self.unsupported(&reason, help));
+            return self.unsupported(&format!("{digest} has {size} bytes; the limit is {limit}"), help);
         }
         Ok(Blob { digest, size })
-    }
-
-    /// Reads a blob through once, and holds it against its digest.
-    fn check(&self, blob: &Blob) -> Result<(), Refusal> {
-        let digest = self.blob(blob)?.digest();
-        match digest.map_err(|e| self.unreadable(&blob.digest.to_string(), &e))? == blob.digest {
-            true => Ok(()),
-            false => Err(self.damaged(blob)),
-        }
     }
 
     fn whole(&self, path: &str, limit: u64) -> Result<Vec<u8>, Refusal> {
@@ -344,79 +325,61 @@ impl Layout {
             return Err(Refusal::new(Code::DamagedBlob, &self.name, reason, help));
         }
         let mut bytes = Vec::new();
-        reader
-            .take(limit)
-            .read_to_end(&mut bytes)
-            .map_err(|e| self.unreadable(path, &e))?;
-        Ok(bytes)
+        let read = reader.take(limit).read_to_end(&mut bytes);
+        read.map(|_| bytes).map_err(|e| self.unreadable(path, &e))
     }
 
     /// The content of a blob.
     pub(super) fn blob(&self, blob: &Blob) -> Result<Part, Refusal> {
-        self.reader(&path_of(blob))
+        self.reader(&media::path(blob.digest))
     }
 
     /// One regular file of the layout. Paths come from digests and constants, never from the layout's own text.
     fn reader(&self, path: &str) -> Result<Part, Refusal> {
-        match &self.content {
-            Content::Folder(root) => {
-                // Without O_NOFOLLOW a layout could name any file of the operator; O_NONBLOCK lets no pipe hang us.
-                let flags = nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK;
-                let file = File::options()
-                    .read(true)
-                    .custom_flags(flags)
-                    .open(root.join(path))
-                    .map_err(|e| self.missing(path, &e))?;
-                let about = file.metadata().map_err(|e| self.unreadable(path, &e))?;
-                if !about.is_file() {
-                    return Err(self.no_layout(&format!("'{path}' is not a regular file")));
-                }
-                Ok(Part::whole(file, about.len()))
-            }
+        let missing = |cause: std::io::Error| self.no_layout(&format!("'{path}': {cause}"));
+        let root = match &self.content {
+            Content::Folder(root) => root,
             Content::Archive(files) => {
                 let part = files.get(path).cloned();
-                part.ok_or_else(|| self.missing(path, &std::io::ErrorKind::NotFound.into()))
+                return part.ok_or_else(|| missing(std::io::ErrorKind::NotFound.into()));
             }
+        };
+        // Without O_NOFOLLOW a layout could name any file of the operator; O_NONBLOCK lets no pipe hang us.
+        let flags = nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK;
+        let file = File::options()
+            .read(true)
+            .custom_flags(flags)
+            .open(root.join(path));
+        let file = file.map_err(missing)?;
+        let about = file.metadata().map_err(|e| self.unreadable(path, &e))?;
+        if !about.is_file() {
+            return Err(self.no_layout(&format!("'{path}' is not a regular file")));
         }
+        Ok(Part::whole(file, about.len()))
     }
 
     fn json<T: serde::de::DeserializeOwned>(&self, what: &str, bytes: &[u8]) -> Result<T, Refusal> {
         serde_json::from_slice(bytes).map_err(|e| self.no_layout(&format!("{what}: {e}")))
     }
 
-    fn unsupported(&self, reason: &str, help: &str) -> Refusal {
-        Refusal::new(Code::UnsupportedImage, &self.name, reason, help)
+    fn unsupported<T>(&self, reason: &str, help: &str) -> Result<T, Refusal> {
+        Err(Refusal::new(Code::UnsupportedImage, &self.name, reason, help))
     }
 
     fn damaged(&self, blob: &Blob) -> Refusal {
         let reason = format!("the content of {} has another digest or size", blob.digest);
-        let help = "fetch or build the image again";
-        Refusal::new(Code::DamagedBlob, &self.name, reason, help)
+        Refusal::new(Code::DamagedBlob, &self.name, reason, GET_AGAIN)
     }
 
     fn unreadable(&self, path: &str, cause: &std::io::Error) -> Refusal {
-        let reason = format!("'{path}': {cause}");
-        Refusal::new(
-            Code::Unreadable,
-            &self.name,
-            reason,
-            "check the disk and the path",
-        )
-    }
-
-    fn missing(&self, path: &str, cause: &std::io::Error) -> Refusal {
-        self.no_layout(&format!("'{path}': {cause}"))
+        let help = "check the disk and the path";
+        Refusal::new(Code::Unreadable, &self.name, format!("'{path}': {cause}"), help)
     }
 
     fn no_layout(&self, reason: &str) -> Refusal {
         let help = "name a folder or tar in OCI layout: skopeo copy … oci-archive:FILE:NAME";
         Refusal::new(Code::NotOciLayout, &self.name, reason, help)
     }
-}
-
-/// Where layouts have a blob.
-fn path_of(blob: &Blob) -> String {
-    format!("blobs/sha256/{}", blob.digest.hex())
 }
 
 /// The image that is meant: the one of that name, or the only one. Of one for several platforms it is this cluster's.
@@ -426,31 +389,28 @@ fn choose<'a>(
     wanted: Option<&str>,
 ) -> Result<&'a Descriptor, Refusal> {
     let names: Vec<&str> = listed.iter().filter_map(Descriptor::name).collect();
-    let refuse = |reason: String| {
-        let help = if names.is_empty() {
-            "export one image alone".into()
-        } else {
-            format!("one of: {}", names.join(", "))
-        };
-        Err(Refusal::new(Code::AmbiguousImage, place, reason, help))
-    };
     let named = |d: &&Descriptor| wanted.is_none_or(|wanted| d.name() == Some(wanted));
     let named: Vec<&Descriptor> = listed.iter().filter(named).collect();
     let fitting: Vec<&Descriptor> = named.iter().copied().filter(|d| d.fits()).collect();
-    match (named.as_slice(), fitting.as_slice(), wanted) {
-        (_, [one], _) | ([one], _, _) => Ok(one),
-        ([], _, Some(wanted)) => refuse(format!("it holds no image '{wanted}'")),
-        ([], _, None) => refuse("it lists no image".into()),
-        (_, [], _) => refuse("it holds no image for linux/amd64".into()),
-        (_, several, _) => refuse(format!("it holds {} images", several.len())),
-    }
+    let reason = match (named.as_slice(), fitting.as_slice(), wanted) {
+        (_, [one], _) | ([one], _, _) => return Ok(one),
+        ([], _, Some(wanted)) => format!("it holds no image '{wanted}'"),
+        ([], _, None) => "it lists no image".into(),
+        (_, [], _) => "it holds no image for linux/amd64".into(),
+        (_, several, _) => format!("it holds {} images", several.len()),
+    };
+    let help = match names.is_empty() {
+        true => "export one image alone".into(),
+        false => format!("one of: {}", names.join(", ")),
+    };
+    Err(Refusal::new(Code::AmbiguousImage, place, reason, help))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::image::elf::tests::program;
-    use crate::image::{PackOptions, pack};
+    use crate::image::pack::{PackOptions, pack};
 
     fn packed() -> Vec<u8> {
         let options = PackOptions {

@@ -1,31 +1,32 @@
 //! `image`: what the cluster's own store holds, and how it gets there.
 
 use std::cell::RefCell;
-use std::io::Read;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bulkhead_proto::limits;
 use bulkhead_proto::object::Stored as _;
-use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
-    BlobHeader, CreateImageRequest, Image, Kind, ListRequest, Listed, PushBlobRequest, push_blob_request,
+    BlobHeader, CreateImageRequest, Image, Listed, PushBlobRequest, push_blob_request::Message,
 };
 use clap::{Args, Subcommand};
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde_json::{Value, json};
+use tempfile::NamedTempFile;
 use tokio::sync::oneshot;
 use tonic::{Response, Status};
 
 use super::exchange::{pull, push_out};
-use super::{Blob, Layout, Manifest, PackOptions, Packed, pack};
+use super::pack::{PackOptions, Packed, pack};
+use super::read::{Blob, Layout, Manifest};
 use crate::app::App;
 use crate::command::image_name;
-use crate::connection::{Control, Effect, Patience, removal};
-use crate::input;
-use crate::noun::{self, Shown};
-use crate::output::{Filters, Format, Progress, document, text};
-use crate::refusal::{Code, Exit, Refusal};
+use crate::connection::{Control, Effect, Patience};
+use crate::input::{self, chunks};
+use crate::new_file::folder_of;
+use crate::noun::{self, Known, Named, Shown};
+use crate::output::{Filters, Progress, lines, text};
+use crate::refusal::{Code, OrRefuse as _, Refusal};
 use crate::service;
 
 /// Bytes of a program to be packed; it is held in memory.
@@ -75,23 +76,12 @@ pub(crate) enum ImageVerb {
     },
     /// Lists the stored images
     #[command(visible_alias = "list")]
-    Ls {
-        #[command(flatten)]
-        filters: Filters,
-    },
+    Ls(Filters),
     /// Shows images whole
-    Inspect {
-        /// Names or ids, of which the first 12 characters will do
-        #[arg(required = true, value_name = "IMAGE")]
-        images: Vec<String>,
-    },
+    Inspect(Named<Image>),
     /// Removes images that no service uses
     #[command(visible_alias = "remove")]
-    Rm {
-        /// Names or ids, of which the first 12 characters will do
-        #[arg(required = true, value_name = "IMAGE")]
-        images: Vec<String>,
-    },
+    Rm(Named<Image>),
     /// Removes every image that no service uses
     Prune,
 }
@@ -111,56 +101,32 @@ pub(crate) struct Pack {
     options: PackOptions,
 }
 
-pub(crate) async fn run(verb: ImageVerb, app: &mut App<'_>) -> Result<Exit, Refusal> {
+pub(crate) async fn run(verb: ImageVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     match verb {
-        ImageVerb::Pack(options) => self::pack_and_store(&options, app).await?,
+        ImageVerb::Pack(options) => pack_and_store(&options, app).await,
         ImageVerb::Load { path, tag } => {
             let id = load(&path, tag.as_deref(), app).await?;
-            app.print(&format!("{}\n", text::id(&id)))?;
+            app.print_id(&id)
         }
         ImageVerb::Pull { image, tag } => {
             let mut connection = app.connect()?;
             let id = pull(&mut app.progress(), &mut connection, &image, tag).await?;
-            app.print(&format!("{id}\n"))?;
+            app.print_id(&id)
         }
-        ImageVerb::Push { image, to } => push_out(app, image, to).await?,
+        ImageVerb::Push { image, to } => push_out(app, image, to).await,
         ImageVerb::Check { path, tag } => {
             let image = Layout::open(&path)?.verify(tag.as_deref())?;
-            app.print(&describe(&image, app.global.format.unwrap_or(Format::Table)))?;
+            app.show(|| checked_for_people(&image), || checked_json(&image))
         }
-        ImageVerb::Ls { filters } => noun::ls::<Image>(app, &filters).await?,
-        ImageVerb::Inspect { images } => noun::inspect::<Image>(app, &images).await?,
-        ImageVerb::Rm { images } => noun::rm(app, Image::ABOUT, &images, false, noun::id).await?,
-        ImageVerb::Prune => prune(app).await?,
-    }
-    Ok(Exit::Done)
-}
-
-async fn prune(app: &mut App<'_>) -> Result<(), Refusal> {
-    let mut connection = app.connect()?;
-    let all = connection.list(ListRequest::of(Kind::Image)).await?;
-    let unused = all.iter().filter(|it| it.services.is_empty());
-    let unused: Vec<&Image> = unused.filter_map(Listed::of).collect();
-    if unused.is_empty() {
-        app.say("every image is used by a service");
-        return Ok(());
-    }
-    let names: Vec<&str> = unused.iter().map(|it| &*it.name).collect();
-    app.confirm(&format!("Remove {}?", names.join(", ")))?;
-    for image in unused {
-        let place = format!("image {}", image.name);
-        match connection.remove(&place, removal(Kind::Image, &image.id)).await {
-            // A service can go back to it, or somebody was quicker.
-            Err(refusal) if matches!(refusal.code(), Code::InUse | Code::NotFound) => {
-                app.say(&refusal.to_string());
-            }
-            done => {
-                done?;
-                app.print(&format!("{}\n", image.name))?;
-            }
+        ImageVerb::Ls(filters) => noun::ls::<Image>(app, &filters).await,
+        ImageVerb::Inspect(it) => noun::inspect::<Image>(app, &it.selectors).await,
+        ImageVerb::Rm(it) => noun::rm(app, Image::ABOUT, &it.selectors, false, Known::ById).await,
+        ImageVerb::Prune => {
+            let mut connection = app.connect()?;
+            let unused: Vec<Image> = noun::unused(&mut connection).await?;
+            noun::prune(app, &mut connection, &unused, "").await
         }
     }
-    Ok(())
 }
 
 async fn pack_and_store(options: &Pack, app: &mut App<'_>) -> Result<(), Refusal> {
@@ -177,15 +143,13 @@ async fn pack_and_store(options: &Pack, app: &mut App<'_>) -> Result<(), Refusal
         return app.print(&format!("{}\n", packed.manifest));
     }
     let id = store(app, &packed, &options.tag).await?;
-    app.print(&format!("{}\n", text::id(&id)))
+    app.print_id(&id)
 }
 
 /// Stores an image that this program made; its id.
 pub(crate) async fn store(app: &mut App<'_>, packed: &Packed, name: &str) -> Result<Vec<u8>, Refusal> {
-    let help = "make room in $TMPDIR";
-    let refuse = |e: std::io::Error| Refusal::new(Code::Unwritable, "temporary file", e.to_string(), help);
-    let mut file = tempfile::NamedTempFile::new().map_err(refuse)?;
-    std::io::Write::write_all(&mut file, &packed.archive).map_err(refuse)?;
+    let file = NamedTempFile::new().and_then(|mut file| file.write_all(&packed.archive).map(|()| file));
+    let file = file.or_refuse(Code::Unwritable, "temporary file", "make room in $TMPDIR")?;
     load(file.path(), Some(name), app).await
 }
 
@@ -210,44 +174,33 @@ async fn load(path: &Path, tag: Option<&str>, app: &mut App<'_>) -> Result<Vec<u
         manifest_digest: image.manifest.digest.as_bytes().to_vec(),
         manifest_size: image.manifest.size,
     };
-    let mut pushes = 0;
     let mut examined = Some(examine(layout.clone(), image.clone()));
-    let answer = loop {
-        let pushed = connection.call(Effect::Change, Patience::for_blobs(), &place, async |control| {
-            push(&control, &layout, &image, &progress).await
-        });
+    let send = async |control| push(&control, &layout, &image, &progress).await;
+    let mut pushes = 0;
+    loop {
+        let pushed = connection.call(Effect::Change, Patience::BLOBS, &place, &send);
         match examined.take() {
             Some(examined) => drop(tokio::try_join!(examined, pushed)?),
-            None => drop(pushed.await?),
+            None => pushed.await?,
         }
         pushes += 1;
         // Acknowledged once a majority of managers holds every blob.
-        let answer = connection
-            .call(Effect::Change, Patience::for_blobs(), &place, async |mut c| {
-                c.create_image(request.clone()).await
-            })
-            .await;
-        match answer {
+        let made = connection.change_within(Patience::BLOBS, &place, request.clone(), Control::create_image);
+        match made.await {
             // The manager that took the blobs is out of the others' reach: they are sent to the one that answers now.
             Err(refusal) if refusal.code() == Code::NotFound && pushes < PUSHES => {}
-            answer => break answer?,
+            answer => return Ok(answer?.id),
         }
-    };
-    Ok(answer.id)
+    }
 }
 
 /// What the image will be called in the cluster.
 fn name_of(image: &Manifest, tag: Option<&str>, path: &Path) -> Result<String, Refusal> {
-    let refuse = |code, place, reason| Refusal::new(code, place, reason, "name it with -t");
+    let help = "name it with -t";
     match (tag, image.reference.as_deref()) {
         (Some(tag), _) => Ok(tag.to_owned()),
-        (None, Some(reference)) => image_name(reference)
-            .map_err(|reason| refuse(Code::BadField, format!("name '{reference}'"), reason)),
-        (None, None) => Err(refuse(
-            Code::AmbiguousImage,
-            path.display().to_string(),
-            "it names no image".to_owned(),
-        )),
+        (None, Some(name)) => image_name(name).or_refuse(Code::BadField, format!("name '{name}'"), help),
+        (None, None) => Err("it names no image").or_refuse(Code::AmbiguousImage, path.display(), help),
     }
 }
 
@@ -267,12 +220,9 @@ async fn push(
 ) -> Result<Response<()>, Status> {
     let layers = image.layers.iter().map(|layer| &layer.blob);
     let blobs = layers.chain([&image.config, &image.manifest]);
-    futures::stream::iter(blobs)
-        .map(|blob| push_blob(control.clone(), layout, blob, progress))
-        .buffer_unordered(PUSHED_AT_ONCE)
-        .try_collect::<()>()
-        .await
-        .map(Response::new)
+    let pushes = blobs.map(|blob| push_blob(control.clone(), layout, blob, progress));
+    let pushes = futures::stream::iter(pushes).buffer_unordered(PUSHED_AT_ONCE);
+    pushes.try_collect().await.map(Response::new)
 }
 
 /// Sends a blob, unless the managers have it.
@@ -285,40 +235,22 @@ async fn push_blob(
     let short: String = blob.digest.hex().chars().take(12).collect();
     let size = text::bytes(blob.size);
     progress.borrow_mut().set(&short, &format!("sending {size}"));
-    let header = PushBlobRequest {
-        message: Some(push_blob_request::Message::Header(BlobHeader {
-            digest: blob.digest.as_bytes().to_vec(),
-            size: blob.size,
-        })),
-    };
-    let content = layout
-        .blob(blob)
-        .map_err(|refusal| Status::failed_precondition(refusal.one_line()))?;
-    // A file that cannot be read on ends the stream early, and the manager sees a blob that is too short.
-    let data = chunks(content).map(|data| PushBlobRequest {
-        message: Some(push_blob_request::Message::Data(data)),
+    let header = Message::Header(BlobHeader {
+        digest: blob.digest.as_bytes().to_vec(),
+        size: blob.size,
     });
-    let messages = std::iter::once(header).chain(data);
-    let answer = control
-        .push_blob(tokio_stream::iter(messages))
-        .await?
-        .into_inner();
-    let there = if answer.existed { ", was there" } else { "" };
+    let content = layout.blob(blob);
+    let content = content.map_err(|refusal| Status::failed_precondition(refusal.one_line()))?;
+    let messages = std::iter::once(header).chain(chunks(content).map(Message::Data));
+    let messages = messages.map(|it| PushBlobRequest { message: Some(it) });
+    let answer = control.push_blob(tokio_stream::iter(messages)).await?;
+    let there = if answer.get_ref().existed {
+        ", was there"
+    } else {
+        ""
+    };
     progress.borrow_mut().set(&short, &format!("{size}{there}"));
     Ok(())
-}
-
-/// The content of a reader in pieces that fit a message.
-fn chunks(mut from: impl Read) -> impl Iterator<Item = Vec<u8>> {
-    std::iter::from_fn(move || {
-        let mut chunk = Vec::with_capacity(limits::CHUNK_BYTES);
-        // What cannot be read on ends here.
-        let _ = from
-            .by_ref()
-            .take(limits::CHUNK_BYTES as u64)
-            .read_to_end(&mut chunk);
-        Some(chunk).filter(|it| !it.is_empty())
-    })
 }
 
 impl Shown for Image {
@@ -326,92 +258,90 @@ impl Shown for Image {
     const KEYS: &'static [&'static str] = &["id", "name", "digest"];
 
     fn cells(&self, _: &Listed, app: &App<'_>) -> Vec<String> {
-        let digest = format!("sha256:{}", crate::node::hex(&self.manifest_digest));
+        let digest = digest(&self.manifest_digest);
         let shown = if app.global.no_trunc { digest.len() } else { 19 };
         vec![
             app.id_cell(&text::id(&self.id)),
             self.name.clone(),
             digest.chars().take(shown).collect(),
             text::bytes(self.size),
-            text::distance(self.meta.as_ref().map_or(0, |m| m.created_at), text::now_ms()),
+            text::from_now(noun::created_at(self)),
         ]
     }
 
     fn json(&self, _: &Listed) -> Value {
-        json(self)
+        let config = self.config.clone().unwrap_or_default();
+        json!({
+            "id": text::id(&self.id),
+            "name": self.name,
+            "digest": digest(&self.manifest_digest),
+            "config_digest": digest(&self.config_digest),
+            "size": self.size,
+            "layers": self.layers.iter().map(|layer| json!({
+                "digest": digest(&layer.digest), "size": layer.size, "media_type": layer.media_type,
+            })).collect::<Vec<_>>(),
+            "config": {
+                "entrypoint": config.entrypoint, "command": config.command, "environment": config.environment,
+                "user": config.user, "working_dir": config.working_dir,
+                "volumes": config.volumes, "exposed_ports": config.exposed_ports,
+                "health": config.health.as_ref().map(service::health_json),
+                "stop_signal": match config.stop_signal { 0 => 15, signal => signal },
+            },
+            "created_at": text::time(noun::created_at(self)),
+        })
     }
 }
 
-fn json(image: &Image) -> Value {
-    let digest = |bytes: &[u8]| format!("sha256:{}", crate::node::hex(bytes));
-    let config = image.config.clone().unwrap_or_default();
-    json!({
-        "id": text::id(&image.id),
-        "name": image.name,
-        "digest": digest(&image.manifest_digest),
-        "config_digest": digest(&image.config_digest),
-        "size": image.size,
-        "layers": image.layers.iter().map(|layer| json!({
-            "digest": digest(&layer.digest), "size": layer.size, "media_type": layer.media_type,
-        })).collect::<Vec<_>>(),
-        "config": {
-            "entrypoint": config.entrypoint, "command": config.command, "environment": config.environment,
-            "user": config.user, "working_dir": config.working_dir,
-            "volumes": config.volumes, "exposed_ports": config.exposed_ports,
-            "health": config.health.as_ref().map(service::health_json),
-            "stop_signal": match config.stop_signal { 0 => 15, signal => signal },
-        },
-        "created_at": text::time(image.meta.as_ref().map_or(0, |m| m.created_at)),
-    })
+/// A digest as images write it.
+pub(super) fn digest(bytes: &[u8]) -> String {
+    format!("sha256:{}", crate::node::hex(bytes))
 }
 
 /// Writes a file whole or not at all, and over nothing: the name appears once the content is on disk.
 fn write_new(path: &Path, content: &[u8]) -> Result<(), Refusal> {
-    let place = path.display().to_string();
-    let help = "choose a new name in a writable folder";
-    let refuse = |e: std::io::Error| Refusal::new(Code::Unwritable, &place, e.to_string(), help);
-    let folder = match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
+    let write = || {
+        let mut file = NamedTempFile::new_in(folder_of(path))?;
+        file.write_all(content)?;
+        file.as_file().sync_all()?;
+        file.persist_noclobber(path).map(drop).map_err(|e| e.error)
     };
-    let mut file = tempfile::NamedTempFile::new_in(folder).map_err(refuse)?;
-    std::io::Write::write_all(&mut file, content)
-        .and_then(|()| file.as_file().sync_all())
-        .map_err(refuse)?;
-    file.persist_noclobber(path).map_err(|e| refuse(e.error))?;
-    Ok(())
+    let help = "choose a new name in a writable folder";
+    write().or_refuse(Code::Unwritable, path.display(), help)
 }
 
-fn describe(image: &Manifest, format: Format) -> String {
-    let name = image.reference.as_deref();
-    let (manifest, config) = (image.manifest.digest, image.config.digest);
+fn checked_json(image: &Manifest) -> Value {
     let layers = || image.layers.iter().map(|it| &it.blob);
-    if format != Format::Table {
-        let shown = layers().map(|it| json!({ "digest": it.digest.to_string(), "size": it.size }));
-        let value = json!({
-            "name": name,
-            "manifest": manifest.to_string(),
-            "config": config.to_string(),
-            "layers": shown.collect::<Vec<_>>(),
-            "layer_bytes": layers().map(|it| it.size).sum::<u64>(),
-            "left_out": image.left_out,
-        });
-        return document(&value, format);
+    json!({
+        "name": image.reference,
+        "manifest": image.manifest.digest.to_string(),
+        "config": image.config.digest.to_string(),
+        "layers": layers().map(|it| json!({ "digest": it.digest.to_string(), "size": it.size })).collect::<Value>(),
+        "layer_bytes": layers().map(|it| it.size).sum::<u64>(),
+        "left_out": image.left_out,
+    })
+}
+
+fn checked_for_people(image: &Manifest) -> String {
+    let mut out = vec![
+        format!("name      {}", image.reference.as_deref().unwrap_or("-")),
+        format!("manifest  {}", image.manifest.digest),
+        format!("config    {}", image.config.digest),
+    ];
+    for Blob { digest, size } in image.layers.iter().map(|it| &it.blob) {
+        out.push(format!("layer     {digest}  {size} bytes"));
     }
-    let name = printable(name.unwrap_or("-"));
-    let mut rows = format!("name      {name}\nmanifest  {manifest}\nconfig    {config}\n");
-    for layer in layers() {
-        rows += &format!("layer     {}  {} bytes\n", layer.digest, layer.size);
+    if let Some(count @ 1..) = image.left_out {
+        out.push(format!(
+            "left out  {count} devices and pipes, which no task will see"
+        ));
     }
-    if let Some(left_out @ 1..) = image.left_out {
-        rows += &format!("left out  {left_out} devices and pipes, which no task will see\n");
-    }
-    rows
+    lines(&out)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bulkhead_proto::limits;
 
     #[test]
     fn a_file_that_exists_is_not_written_over() {

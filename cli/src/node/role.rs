@@ -7,80 +7,67 @@ use super::{exposed_by_manager, tell};
 use crate::app::App;
 use crate::connection::Connection;
 use crate::output::text;
-use crate::refusal::{Exit, Refusal};
-use crate::wait::{self, Patience};
+use crate::refusal::Refusal;
+use crate::wait::{self, Waiting};
 
 /// Makes managers of standbys, one after the other: each changes the quorum.
-pub(super) async fn promote(
-    app: &mut App<'_>,
-    nodes: Vec<String>,
-    detach: bool,
-    patience: Patience,
-) -> Result<Exit, Refusal> {
+pub(super) async fn promote(app: &mut App<'_>, nodes: Vec<String>, waiting: Waiting) -> Result<(), Refusal> {
     let mut connection = app.connect()?;
     for selector in nodes {
         let id = tell(&mut connection, &selector, NodeChange::Promote, (false, false)).await?;
         app.print(&format!("{id}\n"))?;
-        if detach {
-            continue;
+        if !waiting.detach {
+            let help = "it goes on by itself once the standby hears of it: 'bulkhead node ls' shows its role";
+            let promoted = until(app, &mut connection, &id, promotion_step);
+            wait::bounded(waiting.patience, "node promote", help, promoted).await?;
         }
-        let help = "it goes on by itself once the standby hears of it: 'bulkhead node ls' shows its role";
-        let ended = until(
-            app,
-            &mut connection,
-            &id,
-            patience,
-            "node promote",
-            help,
-            |found| match found.node.role() {
-                Role::Manager if found.votes => None,
-                Role::Manager => Some("receives the log and the key ring"),
-                _ => Some("is to hear of it"),
-            },
-        );
-        ended.await?;
     }
-    Ok(Exit::Done)
+    Ok(())
+}
+
+/// What a promotion still waits for.
+fn promotion_step(node: &Node, votes: bool) -> Option<&'static str> {
+    match node.role() {
+        Role::Manager if votes => None,
+        Role::Manager => Some("receives the log and the key ring"),
+        _ => Some("is to hear of it"),
+    }
+}
+
+/// What a demotion still waits for.
+fn demotion_step(node: &Node, votes: bool) -> Option<&'static str> {
+    match node.role() {
+        // It speaks as one only once its store is gone.
+        Role::Standby if node.status() == NodeStatus::Ready => None,
+        Role::Standby => Some("wipes its store"),
+        _ if votes => Some("is to leave the quorum"),
+        _ => Some("left the quorum"),
+    }
 }
 
 /// Makes a standby of a manager.
 pub(super) async fn demote(
     app: &mut App<'_>,
-    selector: String,
+    node: String,
     clean: bool,
-    detach: bool,
-    patience: Patience,
-) -> Result<Exit, Refusal> {
+    waiting: Waiting,
+) -> Result<(), Refusal> {
     let mut connection = app.connect()?;
-    let was: Node = connection.get(&selector).await?;
-    let id = tell(&mut connection, &selector, NodeChange::Demote, (false, clean)).await?;
+    let was: Node = connection.get(&node).await?;
+    let id = tell(&mut connection, &node, NodeChange::Demote, (false, clean)).await?;
     app.print(&format!("{id}\n"))?;
     if was.role() != Role::Manager {
-        return Ok(Exit::Done);
+        return Ok(());
     }
-    if !detach {
+    if !waiting.detach {
         let help = "it goes on by itself: 'bulkhead node ls' shows its role";
-        let ended = until(
-            app,
-            &mut connection,
-            &id,
-            patience,
-            "node demote",
-            help,
-            |found| match found.node.role() {
-                // It speaks as one only once its store is gone.
-                Role::Standby if found.node.status() == NodeStatus::Ready => None,
-                Role::Standby => Some("wipes its store"),
-                _ if found.votes => Some("is to leave the quorum"),
-                _ => Some("left the quorum"),
-            },
-        );
-        match ended.await {
+        let demoted = until(app, &mut connection, &id, demotion_step);
+        match wait::bounded(waiting.patience, "node demote", help, demoted).await {
             Err(refusal) if refusal.code() == Code::NotFound => app.say(
                 "its host did nothing about it, so the cluster removed it and hears it no more; until that host is wiped it \
                  still has what the manager knew. A ticket of role standby lets it in again",
             ),
-            ended => drop(ended?),
+            ended => ended?,
         }
     }
     match clean {
@@ -89,39 +76,26 @@ pub(super) async fn demote(
         ),
         false => exposed_by_manager(&mut connection, app).await?,
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
-/// A node as it is now.
-struct Found {
-    node: Node,
-    votes: bool,
-}
-
-/// Waits until nothing is left of which `lacks` speaks.
+/// Shows the step that a node is at, until none is left.
 async fn until(
     app: &mut App<'_>,
     connection: &mut Connection,
     id: &str,
-    patience: Patience,
-    place: &str,
-    help: &str,
-    lacks: impl Fn(&Found) -> Option<&'static str>,
-) -> Result<Exit, Refusal> {
+    step: fn(&Node, bool) -> Option<&'static str>,
+) -> Result<(), Refusal> {
     let mut progress = app.progress();
-    let done = async {
-        loop {
-            let node: Node = connection.get(id).await?;
-            let status = connection.status().await?;
-            let votes = status.members.iter().any(|it| it.node_id == node.id && it.voter);
-            let found = Found { node, votes };
-            let Some(lack) = lacks(&found) else {
-                progress.set(&found.node.name, text::role(found.node.role()));
-                return Ok(Exit::Done);
-            };
-            progress.set(&found.node.name, lack);
-            tokio::time::sleep(wait::POLL).await;
+    loop {
+        let node: Node = connection.get(id).await?;
+        let status = connection.status().await?;
+        let votes = status.members.iter().any(|it| it.node_id == node.id && it.voter);
+        let step = step(&node, votes);
+        progress.set(&node.name, step.unwrap_or(text::role(node.role())));
+        if step.is_none() {
+            return Ok(());
         }
-    };
-    wait::bounded(patience, place, help, done).await
+        tokio::time::sleep(wait::POLL).await;
+    }
 }

@@ -35,14 +35,6 @@ pub(crate) struct Progress<'a> {
     painted: usize,
 }
 
-impl std::fmt::Debug for Progress<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Progress")
-            .field("kind", &self.kind)
-            .finish_non_exhaustive()
-    }
-}
-
 impl<'a> Progress<'a> {
     /// Progress to `out`, a terminal or not.
     pub(crate) fn new(kind: ProgressKind, terminal: bool, out: &'a mut dyn Write) -> Self {
@@ -81,9 +73,7 @@ impl<'a> Progress<'a> {
         let text = match self.kind {
             ProgressKind::None => String::new(),
             ProgressKind::Json => json_line(&json!({ "note": text })),
-            ProgressKind::Plain | ProgressKind::Auto | ProgressKind::Tty => {
-                format!("{}\n", printable_lines(text))
-            }
+            ProgressKind::Plain | ProgressKind::Auto | ProgressKind::Tty => printable_lines(text) + "\n",
         };
         self.lines.clear();
         self.painted = 0;
@@ -96,20 +86,14 @@ impl<'a> Progress<'a> {
             lines => format!("\x1b[{lines}A\x1b[J"),
         };
         self.painted = self.lines.len();
-        let body: String = self
-            .lines
-            .iter()
-            .map(|(key, line)| format!("{key}  {line}\n"))
-            .collect();
-        up + &body
+        let body = self.lines.iter().map(|(key, line)| format!("{key}  {line}\n"));
+        up + &body.collect::<String>()
     }
 
     fn say(&mut self, text: &str) {
         // Progress that nobody can see is no reason to stop.
-        let _ = self
-            .out
-            .write_all(text.as_bytes())
-            .and_then(|()| self.out.flush());
+        let written = self.out.write_all(text.as_bytes());
+        let _ = written.and_then(|()| self.out.flush());
     }
 }
 

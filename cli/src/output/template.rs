@@ -3,7 +3,7 @@
 use bulkhead_proto::text::{printable, printable_json};
 use serde_json::Value;
 
-use super::{Listing, Row, json_line, table};
+use super::{Row, json_line, table};
 use crate::refusal::{Code, Refusal};
 
 /// What stands before a template whose columns are to be aligned, under their names.
@@ -12,33 +12,27 @@ const TABLE: &str = "table ";
 const JSON: &str = "json .";
 
 /// The rows as the template has them.
-pub(super) fn rows(template: &str, listing: &Listing, rows: &[&Row]) -> Result<String, Refusal> {
+pub(super) fn rows(template: &str, headers: &[&str], rows: &[Row]) -> Result<String, Refusal> {
     let template = unescaped(template);
+    let filled = |template: &str, row: &Row| line(template, &row.json, headers, &row.cells);
     let Some(columns) = template.strip_prefix(TABLE) else {
-        let lines = rows.iter().map(|row| line(&template, listing.headers, row));
-        return lines.collect();
+        return rows.iter().map(|row| filled(&template, row)).collect();
     };
-    let columns: Vec<&str> = columns.split('\t').collect();
-    let headers: Vec<String> = columns.iter().map(|it| header(it)).collect();
-    let headers: Vec<&str> = headers.iter().map(String::as_str).collect();
-    let cells = |row: &&Row| -> Result<Vec<String>, Refusal> {
-        let cells = columns.iter().map(|it| line(it, listing.headers, row));
-        cells.map(|cell| Ok(cell?.trim_end().to_owned())).collect()
+    let cells = |row: &Row| -> Result<Vec<String>, Refusal> {
+        let cell = |column| Ok(filled(column, row)?.trim_end().to_owned());
+        columns.split('\t').map(cell).collect()
     };
     let cells: Vec<Vec<String>> = rows.iter().map(cells).collect::<Result<_, _>>()?;
-    Ok(table(&headers, cells.iter().map(Vec::as_slice)))
+    Ok(table(&Vec::from_iter(columns.split('\t').map(header)), cells))
 }
 
 /// The same of inspected objects.
-pub(crate) fn objects(template: &str, values: &[Value]) -> Result<String, Refusal> {
-    let row = |json: &Value| Row {
-        id: String::new(),
-        cells: Vec::new(),
-        json: json.clone(),
-    };
+pub(super) fn objects(template: &str, values: &[Value]) -> Result<String, Refusal> {
     let template = unescaped(template);
-    let lines = values.iter().map(|json| line(&template, &[], &row(json)));
-    lines.collect()
+    values
+        .iter()
+        .map(|json| line(&template, json, &[], &[]))
+        .collect()
 }
 
 /// In a shell's quotes a tab is written as two characters.
@@ -49,39 +43,38 @@ fn unescaped(template: &str) -> String {
 /// The name of a column: the first field in it.
 fn header(column: &str) -> String {
     let name = column.split("{{").nth(1).and_then(|it| it.split("}}").next());
-    name.unwrap_or(column)
-        .trim()
-        .trim_start_matches('.')
-        .to_uppercase()
+    let name = name.unwrap_or(column).trim();
+    name.trim_start_matches('.').to_uppercase()
 }
 
-fn line(template: &str, headers: &[&str], row: &Row) -> Result<String, Refusal> {
+/// The template, filled in with the fields of one object and the cells of its row.
+fn line(template: &str, json: &Value, headers: &[&str], cells: &[String]) -> Result<String, Refusal> {
     let mut line = String::new();
     let mut rest = template;
     while let Some((before, after)) = rest.split_once("{{") {
-        let (field, after) = after
-            .split_once("}}")
-            .ok_or_else(|| wrong("a place has no '}}'", row))?;
-        line += before;
-        line += &match field.trim() {
-            JSON => json_line(&row.json).trim_end().to_owned(),
-            field => {
-                value(field, headers, row).ok_or_else(|| wrong(&format!("there is no '{field}'"), row))?
-            }
+        let Some((field, after)) = after.split_once("}}") else {
+            return Err(wrong("a place has no '}}'", json));
         };
+        let field = field.trim();
+        let value = value(field, json, headers, cells);
+        line += before;
+        line += &value.ok_or_else(|| wrong(&format!("there is no '{field}'"), json))?;
         rest = after;
     }
     Ok(format!("{line}{rest}\n"))
 }
 
 /// A field by its name in JSON, or by its column: `.Name`, `.CreatedAt`, `.Spec.User`.
-fn value(field: &str, headers: &[&str], row: &Row) -> Option<String> {
+fn value(field: &str, json: &Value, headers: &[&str], cells: &[String]) -> Option<String> {
+    if field == JSON {
+        return Some(json_line(json).trim_end().to_owned());
+    }
     let field = field.strip_prefix('.')?;
     let column = headers.iter().position(|header| fold(header) == fold(field));
-    if let Some(cell) = column.and_then(|at| row.cells.get(at)) {
+    if let Some(cell) = column.and_then(|at| cells.get(at)) {
         return Some(printable(cell));
     }
-    let mut found = &row.json;
+    let mut found = json;
     for part in field.split('.') {
         let mut fields = found.as_object()?.iter();
         found = fields.find(|(key, _)| fold(key) == fold(part))?.1;
@@ -99,14 +92,9 @@ fn fold(name: &str) -> String {
     letters.map(|it| it.to_ascii_lowercase()).collect()
 }
 
-fn wrong(what: &str, row: &Row) -> Refusal {
-    let known: Vec<&str> = row
-        .json
-        .as_object()
-        .into_iter()
-        .flatten()
-        .map(|(key, _)| &**key)
-        .collect();
+fn wrong(what: &str, json: &Value) -> Refusal {
+    let fields = json.as_object().into_iter().flatten();
+    let known: Vec<&str> = fields.map(|(key, _)| &**key).collect();
     let help = format!("write like '{{{{.Name}}}}'; there are: {}", known.join(", "));
     Refusal::new(Code::BadField, "--format", what, help)
 }
@@ -124,12 +112,7 @@ mod tests {
             cells: vec!["web".into(), "2/3".into()],
             json: json!({ "name": "web", "created_at": "today", "spec": { "user": "me" } }),
         };
-        let listing = Listing {
-            headers: &["NAME", "REPLICAS"],
-            keys: &[],
-            rows: Vec::new(),
-        };
-        let shown = |template: &str| rows(template, &listing, &[&row]);
+        let shown = |template: &str| rows(template, &["NAME", "REPLICAS"], std::slice::from_ref(&row));
         for (template, expected) in [
             ("{{.Name}}: {{ .Replicas }}", "web: 2/3\n"),
             ("{{.CreatedAt}}\\t{{.Spec.User}}", "today\tme\n"),

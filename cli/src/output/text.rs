@@ -35,17 +35,29 @@ pub(crate) fn time(ms: i64) -> Value {
     }
 }
 
+/// A point in time for people, RFC 3339; a dash where there is none.
+pub(crate) fn date(ms: i64) -> String {
+    time(ms).as_str().unwrap_or("-").to_owned()
+}
+
 /// The wall clock, in milliseconds.
 pub(crate) fn now_ms() -> i64 {
     jiff::Timestamp::now().as_millisecond()
 }
 
+/// The parts that are not empty, with a separator between them.
+pub(crate) fn joined(parts: &[&str], separator: &str) -> String {
+    Vec::from_iter(parts.iter().copied().filter(|it| !it.is_empty())).join(separator)
+}
+
 /// A cell; a dash where there is nothing in it.
 pub(crate) fn or_dash(text: &str) -> String {
-    match text {
-        "" => "-".to_owned(),
-        text => text.to_owned(),
-    }
+    or(text, "-").to_owned()
+}
+
+/// The text, or another one in its place if it is empty.
+pub(crate) fn or<'a>(text: &'a str, instead: &'a str) -> &'a str {
+    if text.is_empty() { instead } else { text }
 }
 
 /// How far `at` is from `now`, in the largest unit that fits: `3m ago`, `in 89d`.
@@ -59,6 +71,11 @@ pub(crate) fn distance(at: i64, now: i64) -> String {
     } else {
         format!("{span} ago")
     }
+}
+
+/// The [`distance`] of `at` from the wall clock.
+pub(crate) fn from_now(at: i64) -> String {
+    distance(at, now_ms())
 }
 
 /// A duration in its largest unit.
@@ -75,10 +92,8 @@ pub(crate) fn rough(duration: Duration) -> String {
 /// Bytes in binary units, as Docker's grammar reads them back.
 pub(crate) fn bytes(bytes: u64) -> String {
     const UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
-    let (unit, scale) = UNITS
-        .into_iter()
-        .find(|(_, scale)| bytes >= *scale)
-        .unwrap_or(("B", 1));
+    let fitting = UNITS.into_iter().find(|(_, scale)| bytes >= *scale);
+    let (unit, scale) = fitting.unwrap_or(("B", 1));
     match (bytes * 10 / scale) % 10 {
         0 => format!("{}{unit}", bytes / scale),
         tenth => format!("{}.{tenth}{unit}", bytes / scale),
@@ -87,10 +102,7 @@ pub(crate) fn bytes(bytes: u64) -> String {
 
 /// Labels as a map.
 pub(crate) fn labels(labels: &[Label]) -> Value {
-    let pairs = labels
-        .iter()
-        .map(|label| (label.key.clone(), Value::String(label.value.clone())));
-    Value::Object(pairs.collect())
+    labels.iter().map(|it| (&*it.key, &*it.value)).collect()
 }
 
 /// A role's word.
