@@ -28,6 +28,21 @@ use crate::wait::{self, Waiting};
 /// The name of what a worker tells of a feature that its machine lacks.
 const FALLBACK: &str = "fallback";
 
+/// The columns of `node ls`.
+const HEADERS: [&str; 11] = [
+    "ID",
+    "NAME",
+    "ROLE",
+    "STATE",
+    "AVAILABILITY",
+    "ADDRESS",
+    "LEADER",
+    "CLOCK",
+    "RENEWED",
+    "CERTIFICATE ENDS",
+    "VERSION",
+];
+
 /// What can be done with nodes.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeVerb {
@@ -353,19 +368,7 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), Refusal> {
     let waiting = waiting.flat_map(|ticket| ticket.waiting.iter().map(move |who| (ticket, who)));
     rows.extend(waiting.clone().map(|(ticket, who)| waiting_row(app, ticket, who)));
     let listing = Listing {
-        headers: &[
-            "ID",
-            "NAME",
-            "ROLE",
-            "STATE",
-            "AVAILABILITY",
-            "ADDRESS",
-            "LEADER",
-            "CLOCK",
-            "RENEWED",
-            "CERTIFICATE ENDS",
-            "VERSION",
-        ],
+        headers: &HEADERS,
         keys: &["id", "name", "role", "state", "availability", "leader", "address"],
         rows,
     };
@@ -454,6 +457,7 @@ fn waiting_row(app: &App<'_>, ticket: &Ticket, who: &wire::Waiting) -> Row {
         "-".into(),
         who.seen.clone(),
         String::new(),
+        "-".into(),
         "-".into(),
         text::from_now(ticket.expires_at),
         version.unwrap_or_default(),
@@ -583,4 +587,25 @@ fn clock(node: &Node) -> String {
 /// Bytes as hex, for digests and key ids.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_machine_that_waits_has_its_version_under_that_header() {
+        let who = wire::Waiting {
+            description: Some(wire::NodeDescription {
+                program_version: "1.2".into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let app = App::new(Default::default(), &mut out, &mut err);
+        let cells = waiting_row(&app, &Ticket::default(), &who).cells;
+        let cell = HEADERS.iter().zip(cells).find(|it| *it.0 == "VERSION");
+        assert_eq!(cell.map(|it| it.1).as_deref(), Some("1.2"));
+    }
 }
