@@ -1,4 +1,4 @@
-//! What every verb is given: the choices on the line, the surroundings, and where to write.
+//! The state of one command: its global flags, its environment, and where it writes.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -17,17 +17,17 @@ use crate::refusal::{Code, OrRefuse as _, Refusal};
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Options of every command")]
 pub(crate) struct Global {
-    /// The cluster that is meant, one of 'bulkhead context ls'
+    /// The cluster to talk to; 'bulkhead context ls' lists them
     #[arg(long, global = true, value_name = "NAME", env = "BULKHEAD_CONTEXT", value_parser = context_name)]
     pub(crate) context: Option<String>,
     /// The local socket of a manager or worker program, instead of a context
     #[arg(long, global = true, value_name = "PATH", env = "BULKHEAD_SOCKET")]
     pub(crate) socket: Option<PathBuf>,
-    /// How results are printed: table, json, jsonl, or what each line is to have, like '{{.Name}} {{.State}}'. Lists are tables, inspected
+    /// How results are printed: table, json, jsonl, or a template for each line, like '{{.Name}} {{.State}}'. Lists are tables, inspected
     /// objects JSON unless on a terminal
     #[arg(long, global = true, value_name = "FORMAT", value_parser = output::format)]
     pub(crate) format: Option<Format>,
-    /// Prints ids alone
+    /// Prints only ids
     #[arg(short, long, global = true)]
     pub(crate) quiet: bool,
     /// Answers yes to a question
@@ -36,13 +36,13 @@ pub(crate) struct Global {
     /// How progress is shown on stderr
     #[arg(long, global = true, value_enum, default_value_t)]
     pub(crate) progress: ProgressKind,
-    /// Shows ids whole (nothing else is ever cut)
+    /// Shows full ids (nothing else is ever shortened)
     #[arg(long, global = true)]
     pub(crate) no_trunc: bool,
     /// Shows ids instead of names
     #[arg(long, global = true)]
     pub(crate) no_resolve: bool,
-    /// Shows inspected objects for people
+    /// Shows inspected objects as indented text instead of JSON
     #[arg(long, global = true)]
     pub(crate) pretty: bool,
 }
@@ -185,9 +185,9 @@ impl<'a> App<'a> {
         if self.global.yes {
             return Ok(());
         }
-        let refuse = |reason: &str| Err(Refusal::new(Code::NotConfirmed, question, reason, "say --yes"));
+        let refuse = |reason: &str| Err(Refusal::new(Code::NotConfirmed, question, reason, "add --yes"));
         if !self.environment.stdin_terminal {
-            return refuse("nobody can be asked here");
+            return refuse("there is no terminal to ask for confirmation");
         }
         let _ = write!(self.err, "{} [y/N] ", printable(question)).and_then(|()| self.err.flush());
         let mut answer = String::new();

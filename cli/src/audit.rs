@@ -20,7 +20,7 @@ pub(crate) struct Audit {
     /// Only what is newer: a duration like 10m, or a time like 2026-01-31T12:00:00Z
     #[arg(long, value_name = "WHEN", value_parser = since)]
     since: Option<Since>,
-    /// Only what this operator, node, ticket or user did or was refused: a name, or a principal like operator/ID
+    /// Only records of this operator, node, ticket or user: a name, or a principal like operator/ID
     #[arg(long, value_name = "NAME")]
     actor: Option<String>,
     /// Only what concerns this object: cluster, or node, operator, ticket, secret or service, then / and its name or id
@@ -28,7 +28,7 @@ pub(crate) struct Audit {
     object: Option<OfObject>,
     #[command(flatten)]
     filters: Filters,
-    /// Checks the whole log, and that every manager that can be reached has the same; -q prints its head alone
+    /// Checks the whole log, and that every reachable manager has the same one; -q prints only its head
     #[arg(long, conflicts_with_all = ["since", "actor", "object", "filters"])]
     verify: bool,
     /// Proves that nothing was rewritten since this head was printed: the head, or a file that holds it

@@ -22,10 +22,10 @@ const OUTSIDE: &str = "(outside)";
 pub(crate) struct Calls {
     /// Only calls of this service and to it
     service: Option<String>,
-    /// Only what was refused, or would be if its policy were not in audit
+    /// Only calls that were refused, or would be if their policy were enforced
     #[arg(long)]
     refused: bool,
-    /// Goes on with what is called from now on, every two seconds
+    /// Keeps printing new calls, every two seconds
     #[arg(long)]
     live: bool,
     /// Prints a picture for Graphviz: 'bulkhead calls --dot | dot -Tsvg > calls.svg'

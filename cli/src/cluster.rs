@@ -40,13 +40,13 @@ const LEAVE: Duration = Duration::from_secs(60);
 /// What can be done with the cluster.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterVerb {
-    /// Makes a new cluster of the manager program behind --socket
+    /// Creates a new cluster, with the manager behind --socket as its first node
     Init(Init),
     /// Adds the program behind --socket to a cluster
     Join(join::Join),
     /// Takes the program behind --socket out of its cluster
     Leave {
-        /// Even if the cluster cannot be told, or loses its quorum
+        /// Leaves even if the cluster cannot be told, or loses its quorum
         #[arg(long)]
         force: bool,
     },
@@ -71,9 +71,9 @@ pub(crate) enum ClusterVerb {
     /// Makes backups, and looks at them without a cluster
     #[command(subcommand)]
     Backup(backup::BackupVerb),
-    /// Makes the cluster of a backup again, on the empty manager behind --socket. Workers look for it at the old managers' addresses
+    /// Restores a backup on the empty manager behind --socket. Workers look for it at the old managers' addresses
     Restore(loss::Restore),
-    /// Goes on from the manager behind --socket alone, when the quorum is lost for good
+    /// Continues the cluster from the manager behind --socket alone, when the quorum is lost for good
     Recover(loss::Recover),
     /// Makes, lists and revokes tickets, which let others join
     #[command(subcommand)]
@@ -102,7 +102,7 @@ struct Addresses {
 pub(crate) struct Init {
     #[command(flatten)]
     addresses: Addresses,
-    /// Allows faults to be injected: for trials, never for work
+    /// Allows faults to be injected: for testing, never for production
     #[arg(long)]
     lab: bool,
     /// Managers wait for an unlock key when they start again; it is printed after the node's id
@@ -201,7 +201,7 @@ fn operator_name(given: Option<&str>, app: &App<'_>) -> String {
 /// Makes a cluster of the program behind the socket, and a context that is selected.
 pub(crate) async fn found(options: &Init, app: &mut App<'_>) -> Result<InitResponse, Refusal> {
     let (listen, advertise) = options.addresses.complete()?;
-    let help = "a program is of one cluster for ever; start another with an empty --data folder";
+    let help = "a program belongs to its cluster for ever; start another with an empty --data folder";
     let program = empty_manager(app, "cluster init", help).await?;
     let init = async |operator_csr| {
         let request = InitRequest {
@@ -313,7 +313,7 @@ impl Addresses {
             .is_ok_and(|it: SocketAddr| it.ip().is_unspecified());
         if is_all && self.advertise.is_none() {
             let reason = format!("it listens on {listen}, which is no address that others can reach");
-            let help = "say it: --advertise HOST:PORT; 'ip address' lists this machine's";
+            let help = "add --advertise HOST:PORT; 'ip address' lists this machine's addresses";
             return Err(Refusal::new(Code::BadField, "--advertise", reason, help));
         }
         Ok((listen.clone(), self.advertise.clone().unwrap_or(listen)))

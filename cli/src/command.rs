@@ -1,4 +1,4 @@
-//! The tree of verbs.
+//! The tree of commands, and the dispatch to their modules.
 
 use std::io::Write;
 use std::ops::RangeInclusive;
@@ -51,7 +51,7 @@ enum Verb {
     /// Makes networks, in which services may call each other
     #[command(subcommand)]
     Network(network::NetworkVerb),
-    /// Says which requests others may send to a service
+    /// Manages policies, which say what requests a service accepts
     #[command(subcommand)]
     Policy(policy::PolicyVerb),
     /// Shows who called whom, and what was refused
@@ -68,7 +68,7 @@ enum Verb {
     /// Stores secrets
     #[command(subcommand)]
     Secret(secret::SecretVerb),
-    /// Stores files that services have in common
+    /// Stores configuration files for services
     #[command(subcommand)]
     Config(config::ConfigVerb),
     /// Lets services have folders, devices or the network of their hosts
@@ -80,21 +80,21 @@ enum Verb {
     /// Makes, checks and stores images
     #[command(subcommand)]
     Image(image::ImageVerb),
-    /// Says where images come from, and who logs in there
+    /// Manages logins to image registries
     #[command(subcommand)]
     Registry(registry::RegistryVerb),
-    /// Lets others command the cluster
+    /// Manages the operators who may control the cluster
     #[command(subcommand)]
     Operator(operator::OperatorVerb),
-    /// Chooses the cluster that is meant
+    /// Chooses which cluster commands talk to
     #[command(subcommand)]
     Context(context_verb::ContextVerb),
     /// Runs a whole cluster on this machine
     Dev(dev::Dev),
-    /// Answers programs that speak another API
+    /// Serves another API, such as Docker's, for existing tools
     #[command(subcommand)]
     Api(docker::ApiVerb),
-    /// Shows what the cluster keeps, also of kinds that have no commands of their own
+    /// Shows stored objects of any kind, including kinds that have no commands of their own
     #[command(subcommand)]
     Object(object::ObjectVerb),
     /// Prints what changes in the cluster
@@ -106,7 +106,7 @@ enum Verb {
     Health(health::Health),
     /// Prints the version
     Version,
-    /// Prints a completion script, which also knows the names of what there is in the cluster
+    /// Prints a shell completion script, which also completes the names of objects in the cluster
     Completion {
         /// The shell that it is for
         shell: complete::Shell,

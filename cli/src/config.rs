@@ -1,4 +1,4 @@
-//! `config`: files that services have in common, and that everybody may read who may look at the cluster.
+//! `config`: configuration files for services. Everybody who may look at the cluster can read them.
 
 use std::path::PathBuf;
 
@@ -37,7 +37,7 @@ pub(crate) enum ConfigVerb {
         #[arg(long)]
         template: bool,
     },
-    /// Gives a config another content, and replaces the tasks that use it, under their services' own rules for updates
+    /// Changes a config's content, and replaces the tasks that use it according to their services' update settings
     #[command(visible_alias = "update")]
     Rotate {
         /// Its name
@@ -54,10 +54,10 @@ pub(crate) enum ConfigVerb {
     /// Prints the content of a config as it is
     #[command(visible_alias = "cat")]
     Show {
-        /// Name or id, of which the first 12 characters will do
+        /// Name or id; the first 12 characters of an id are enough
         config: String,
     },
-    /// Shows configs whole
+    /// Shows configs in detail
     Inspect(Named<Config>),
     /// Removes configs that no service uses
     #[command(visible_alias = "remove")]

@@ -1,7 +1,7 @@
-//! One conversation with a cluster: finds a manager that answers, and tries again where that is safe.
+//! The connection to a cluster: it finds a manager that answers, and retries requests where that is safe.
 //!
-//! Every change carries ids that the caller chose, so the same change sent twice is one. Hence a broken connection or an
-//! election is waited out; what stays open after that is said to be unknown, never failed.
+//! Every change carries ids that the caller chose, so sending it twice has the effect of sending it once. A broken connection or an
+//! election is therefore waited out. If there is still no answer, the outcome is reported as unknown, never as failed.
 
 use std::error::Error;
 use std::path::Path;
@@ -194,7 +194,7 @@ impl Connection {
         let found = self.list(request).await?.into_iter().next();
         found.ok_or_else(|| {
             let help = format!("'bulkhead {}' shows what there is", what.listing);
-            let reason = "there is none of this name, id or prefix";
+            let reason = "nothing has this name, id or prefix";
             Refusal::new(Code::NotFound, place, reason, help)
         })
     }

@@ -1,7 +1,7 @@
 //! Contexts: the clusters that this operator can command, each with its key and the managers' addresses.
 //!
 //! A context is a folder `contexts/NAME` (0700) with the one key file and a list of addresses; the file `current` names
-//! the context that is meant where none is said. Keys never leave their folder but by `operator issue`.
+//! the context to use if a command names none. A key is written elsewhere only by `operator issue -o`.
 
 use std::fs::DirBuilder;
 use std::io::Write as _;
@@ -72,7 +72,7 @@ impl Contexts {
     pub(crate) fn find(&self, named: Option<&str>) -> Result<Context, Refusal> {
         let chosen = named.map(str::to_owned).or_else(|| self.current());
         let chosen = chosen.ok_or_else(|| {
-            let why = "none is chosen and none is named";
+            let why = "no context is selected, and --context names none";
             let help = "'bulkhead dev up' makes a local cluster, 'bulkhead cluster init' a real one, \
                         'bulkhead context use' chooses";
             Refusal::new(Code::NoContext, "context", why, help)

@@ -1,4 +1,4 @@
-//! `context`: which cluster is meant.
+//! `context`: chooses which cluster commands talk to.
 
 use std::path::PathBuf;
 
@@ -16,13 +16,13 @@ pub(crate) enum ContextVerb {
     /// Lists the contexts
     #[command(visible_alias = "list")]
     Ls(Filters),
-    /// Chooses the context that is meant where none is named
+    /// Selects the context that commands use unless --context names another
     Use {
         /// The context
         #[arg(value_parser = context::name)]
         name: String,
     },
-    /// Makes a context of an operator's key file
+    /// Creates a context from an operator's key file
     Import {
         /// The context
         #[arg(value_parser = context::name)]
@@ -30,7 +30,7 @@ pub(crate) enum ContextVerb {
         /// The file that 'bulkhead operator issue -o' wrote
         file: PathBuf,
     },
-    /// Removes contexts, their keys with them
+    /// Removes contexts and their keys
     #[command(visible_alias = "remove")]
     Rm {
         /// The contexts

@@ -25,10 +25,10 @@ const PARTS: usize = 8;
 /// Flags of `cp`.
 #[derive(Debug, Args)]
 pub(crate) struct Cp {
-    /// A path here, or TASK:PATH; TASK as for 'exec'
+    /// A local path, or TASK:PATH; TASK is named as for 'exec'
     #[arg(value_name = "[TASK:]SOURCE")]
     source: String,
-    /// The same. Into a folder, or to a new name
+    /// A local path, or TASK:PATH: a folder to copy into, or a new name
     #[arg(value_name = "[TASK:]TARGET")]
     target: String,
 }
@@ -55,7 +55,7 @@ pub(crate) async fn run(cp: Cp, app: &mut App<'_>) -> Result<(), Refusal> {
         }
         _ => {
             let help = "write one of them as TASK:PATH, like web:/var/log";
-            let reason = "one side is here, and the other in a task";
+            let reason = "exactly one of source and target must be in a task";
             Err(Refusal::new(Code::BadField, "cp", reason, help))
         }
     }
@@ -89,7 +89,7 @@ pub(crate) async fn receive(
     let end = follow(app, &mut outputs, &place, Some(to)).await?;
     let taken = taken.await.or_refuse(Code::Internal, &place, "try again")?;
     finish(&end, &place)?;
-    taken.or_refuse(Code::Unwritable, &place, "choose another place here")
+    taken.or_refuse(Code::Unwritable, &place, "choose another local path")
 }
 
 /// Has `give` write the archive that goes.
@@ -161,7 +161,7 @@ fn finish(end: &ExecEnd, place: &str) -> Result<(), Refusal> {
     if crate::exec::code(end, place)? == 0 {
         return Ok(());
     }
-    let reason = "not everything was copied; what was left out stands above";
+    let reason = "not everything was copied; the messages above say what was left out";
     let help = "name a path that the task's user may read or write";
     Err(Refusal::new(Code::Unreadable, place, reason, help))
 }

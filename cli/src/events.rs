@@ -14,13 +14,13 @@ use crate::task;
 /// Flags of `events`.
 #[derive(Debug, Args)]
 pub(crate) struct Events {
-    /// Only what concerns these: node, ticket, secret, image, service, task, cluster
+    /// Only events of these kinds: node, ticket, secret, image, service, task, cluster
     #[arg(long, value_name = "KIND", value_parser = kind)]
     kind: Vec<KindOfObject>,
     /// Also what changed after this commit index, as far as it is kept
     #[arg(long, value_name = "INDEX", default_value_t = 0)]
     after: u64,
-    /// Ends once what is known now was shown; without --after that is all that is kept
+    /// Ends after the events up to now; without --after it prints all that are kept
     #[arg(long)]
     no_follow: bool,
 }

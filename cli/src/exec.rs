@@ -1,4 +1,4 @@
-//! `exec`: a program beside a running task, as if it ran here: its streams are the command's own, and so is its end.
+//! `exec`: runs a program in a running task, connected to this command's stdin and stdout, and exits with its exit code.
 
 use std::io::{IsTerminal as _, Read as _};
 
@@ -45,10 +45,10 @@ pub(crate) struct Exec {
     /// Folder to begin in [default: the task's]
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
-    /// Gives the program no terminal, though this is one
+    /// Gives the program no terminal, even if this command runs in one
     #[arg(short = 'T', long, conflicts_with = "terminal")]
     no_terminal: bool,
-    /// Fails where this is no terminal, which the program gets in any case where it is one
+    /// Fails unless this command runs in a terminal; if it does, the program gets one even without this flag
     #[arg(short, long = "tty", visible_alias = "terminal", id = "terminal")]
     terminal: bool,
     /// Nothing more: the program always reads what this command reads
@@ -61,7 +61,7 @@ pub(crate) async fn run(exec: Exec, app: &mut App<'_>) -> Result<Exit, Refusal> 
     let (stdin, stdout) = (std::io::stdin(), std::io::stdout());
     let here = stdin.is_terminal() && stdout.is_terminal();
     if exec.terminal && !here {
-        let help = "leave -t away: the program then reads and writes as in a pipe";
+        let help = "leave out -t: the program then reads and writes as in a pipe";
         return Err(Refusal::new(Code::BadField, "-t", "this is no terminal", help));
     }
     let size = || {

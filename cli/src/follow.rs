@@ -1,5 +1,5 @@
-//! An operator's own part in a rotation of the root: the context trusts what the cluster trusts, has its certificate signed
-//! by the new root, and comes back by its key where the old one was dropped meanwhile. Its end stays what it was.
+//! Keeps an operator's context valid through a root rotation. The context takes over the cluster's trusted roots, has its certificate
+//! signed by the new root, and enrols again with its key if the old root is already gone. The certificate's expiry does not change.
 
 use std::time::Duration;
 

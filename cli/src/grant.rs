@@ -1,4 +1,4 @@
-//! `grant`: lets services have what no task has by itself.
+//! `grant`: gives services access to folders, devices or the network of their hosts.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::refusal::{Code, Refusal};
 /// What can be done with grants.
 #[derive(Debug, Subcommand)]
 #[command(
-    after_help = "What is the host's needs two permissions: the host offers it, in the file /etc/bulkhead/offers of its launcher, which nothing from the network \
+    after_help = "Access to a host needs two permissions: the host offers it in the file /etc/bulkhead/offers of its launcher, which nothing from the network \
                         can change; and a grant lets a service have it. When the grant ends or is removed, the service's tasks end, and start again only \
                         with another one."
 )]
@@ -28,16 +28,16 @@ pub(crate) enum GrantVerb {
     /// Lists the grants, and who makes use of them
     #[command(visible_alias = "list")]
     Ls(Filters),
-    /// Shows grants whole
+    /// Shows grants in detail
     Inspect {
-        /// Ids, of which the first 12 characters will do
+        /// Ids; their first 12 characters are enough
         #[arg(required = true, value_name = "GRANT")]
         grants: Vec<String>,
     },
     /// Takes grants back: tasks that make use of them end
     #[command(visible_aliases = ["remove", "revoke"])]
     Rm {
-        /// Ids, of which the first 12 characters will do
+        /// Ids; their first 12 characters are enough
         #[arg(required = true, value_name = "GRANT")]
         grants: Vec<String>,
     },
@@ -50,7 +50,7 @@ enum What {
     HostFolder,
     /// A device of the host, or a folder of them
     Device,
-    /// To be in the network of the host
+    /// The network of the host
     HostNetwork,
 }
 
@@ -65,16 +65,16 @@ pub(crate) struct Create {
     /// The stack whose services may have it
     #[arg(long, required_unless_present = "service", conflicts_with = "service")]
     stack: Option<String>,
-    /// The one service that may
+    /// The single service that may have it
     #[arg(long)]
     service: Option<String>,
-    /// Only to be read
+    /// Grants read access only
     #[arg(long)]
     read_only: bool,
     /// On this node alone; otherwise wherever it is offered
     #[arg(long)]
     node: Option<String>,
-    /// Why, for those who wonder later
+    /// The reason, kept for later readers
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
     /// How long it lasts, like 30d; otherwise until it is removed

@@ -1,4 +1,4 @@
-//! What a command is given in a file, or on its input where that is called '-'. Nothing is read beyond a limit.
+//! Reads a command's input from a file, or from stdin if the file is called '-'. Every read has a size limit.
 
 use std::fs::File;
 use std::io::{Error, ErrorKind, Read, Result as IoResult};

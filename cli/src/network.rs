@@ -37,7 +37,7 @@ pub(crate) enum NetworkVerb {
     /// Lists the networks, and who is in them
     #[command(visible_alias = "list")]
     Ls(Filters),
-    /// Shows networks whole
+    /// Shows networks in detail
     Inspect(Named<Network>),
     /// Removes networks that no service is in
     #[command(visible_alias = "remove")]

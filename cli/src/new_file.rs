@@ -1,4 +1,4 @@
-//! Files that hold what must not be lost or seen: made for their owner alone, and never over another file.
+//! Creates files for keys and backups: only their owner can read them, and they never replace an existing file.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt as _;

@@ -51,18 +51,18 @@ pub(crate) enum NodeVerb {
     Ls(Filters),
     /// Lists the tasks of nodes, ended ones too
     Ps {
-        /// Names or ids, of which the first 12 characters will do
+        /// Names or ids; the first 12 characters of an id are enough
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
         #[command(flatten)]
         filters: Filters,
     },
-    /// Shows nodes whole
+    /// Shows nodes in detail
     Inspect {
-        /// Names or ids, of which the first 12 characters will do
+        /// Names or ids; the first 12 characters of an id are enough
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Also which secrets they hold, or held, and by which rule
+        /// Also shows which secrets they hold or held, and why
         #[arg(long)]
         exposure: bool,
     },
@@ -72,21 +72,21 @@ pub(crate) enum NodeVerb {
     Drain(Waited),
     /// Gives nodes no new tasks
     Pause(Named<Node>),
-    /// Gives nodes tasks again
+    /// Lets nodes receive new tasks again
     Activate(Named<Node>),
     /// Cuts off nodes that are not trusted any more, and lists the secrets that they held
     Quarantine {
         #[command(flatten)]
         which: Named<Node>,
-        /// Even a manager of the quorum that is lost for good
+        /// Allows it for a voting manager that is lost for good
         #[arg(long)]
         force: bool,
     },
-    /// Makes managers of standbys, and waits until they vote
+    /// Turns standbys into managers, and waits until they vote
     Promote(Waited),
-    /// Makes a standby of a manager, and renews the key ring and the root that it could open
+    /// Turns a manager into a standby, and renews the key ring and the root that it had access to
     Demote {
-        /// Name or id, of which the first 12 characters will do
+        /// Name or id; the first 12 characters of an id are enough
         node: String,
         /// Renews nothing: the machine is trusted to keep no copy of what it could open
         #[arg(long)]
@@ -94,19 +94,19 @@ pub(crate) enum NodeVerb {
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Lets in who waits with a ticket that asks for approval
+    /// Admits machines that wait for approval
     Approve(Applicants),
-    /// Turns away who waits with a ticket that asks for approval
+    /// Rejects machines that wait for approval
     Reject(Applicants),
     /// Removes nodes from the cluster for ever
     #[command(visible_alias = "remove")]
     Rm {
         #[command(flatten)]
         which: Named<Node>,
-        /// Even a node that is ready
+        /// Removes a node even if it is ready
         #[arg(long)]
         force: bool,
-        /// A manager that nobody else ever read: no new key ring and no new root for it
+        /// Keeps the key ring and the root; only for a manager whose disk nobody else could read
         #[arg(long)]
         clean: bool,
     },
@@ -132,7 +132,7 @@ pub(crate) struct Applicants {
 /// Flags of `node update`.
 #[derive(Debug, Args)]
 pub(crate) struct Update {
-    /// Name or id, of which the first 12 characters will do
+    /// Name or id; the first 12 characters of an id are enough
     node: String,
     /// Sets a label, key=value
     #[arg(long, value_name = "KEY=VALUE", value_parser = field::label_value)]
@@ -143,7 +143,7 @@ pub(crate) struct Update {
     /// active, pause or drain
     #[arg(long, value_parser = availability)]
     availability: Option<Availability>,
-    /// Of a manager: the copy of its superseded key was found, or was an old backup
+    /// Clears a manager's alarm, once the copy of its superseded key was found or proved to be an old backup
     #[arg(long)]
     clear_alarm: bool,
 }
@@ -208,7 +208,7 @@ async fn held_secrets(connection: &mut Connection, node: &str) -> Result<Vec<Exp
 
 /// A manager could open everything: what the cluster does about that, and what is left to do.
 async fn exposed_by_manager(connection: &mut Connection, app: &mut App<'_>) -> Result<(), Refusal> {
-    app.say("the other managers hear it no more; its host still has what it knew, until that is wiped");
+    app.say("the other managers no longer accept it; its host keeps a copy of the state until it is wiped");
     app.say(
         "it could open every secret and the root's key: the key ring and the root are renewed by themselves",
     );
@@ -217,7 +217,7 @@ async fn exposed_by_manager(connection: &mut Connection, app: &mut App<'_>) -> R
     if !secrets.is_empty() {
         let names = Vec::from_iter(secrets.into_iter().map(|it| it.name)).join(", ");
         app.say(&format!(
-            "where it was not trustworthy, change these secrets where they come from: {names}"
+            "if the host cannot be trusted, change these secrets at their source: {names}"
         ));
     }
     Ok(())
@@ -291,7 +291,7 @@ async fn quarantine(app: &mut App<'_>, nodes: Vec<String>, force: bool) -> Resul
         let held = held_secrets(&mut connection, &selector).await?;
         let names: BTreeSet<String> = held.into_iter().map(|it| it.secret_name).collect();
         app.say(&match Vec::from_iter(names).join(", ").as_str() {
-            "" => format!("node {selector} is cut off; it held no secret that is known of"),
+            "" => format!("node {selector} is cut off; it held no secret, as far as the cluster knows"),
             names => format!(
                 "node {selector} is cut off; it held: {names}\nchange each where it comes from, and then here: \
                  'bulkhead secret rotate NAME FILE' also replaces the tasks that use it"

@@ -1,4 +1,4 @@
-//! What is the same for every noun: its objects are listed, looked at and removed.
+//! Listing, inspecting and removing objects, written once for all kinds.
 
 use std::marker::PhantomData;
 

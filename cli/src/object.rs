@@ -1,4 +1,4 @@
-//! `object`: what the cluster keeps, as it keeps it, of every kind. A kind needs nothing here to be seen so.
+//! `object`: shows stored objects of any kind by their protobuf fields. A new kind needs no code here.
 
 use std::sync::LazyLock;
 
@@ -27,7 +27,7 @@ pub(crate) enum ObjectVerb {
         #[command(flatten)]
         filters: Filters,
     },
-    /// Shows objects whole
+    /// Shows objects in detail
     Inspect(Objects),
     /// Removes objects that nothing uses
     #[command(visible_alias = "remove")]
@@ -40,7 +40,7 @@ pub(crate) struct Objects {
     /// The kind, like network
     #[arg(value_parser = kind)]
     kind: KindOfObject,
-    /// Names or ids, of which the first 12 characters will do
+    /// Names or ids; the first 12 characters of an id are enough
     #[arg(required = true)]
     objects: Vec<String>,
 }

@@ -37,15 +37,15 @@ pub(crate) enum OperatorVerb {
         #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = duration_in(VALIDITIES))]
         ttl: Duration,
     },
-    /// Becomes an operator with a ticket, and makes a context of it
+    /// Joins as an operator with a ticket, and creates a context with the new key
     Join(Join),
     /// Lists the operators
     #[command(visible_alias = "list")]
     Ls(Filters),
-    /// Takes operators their right, for ever
+    /// Revokes the access of operators for ever
     #[command(visible_alias = "rm")]
     Revoke {
-        /// Names or ids, of which the first 12 characters will do
+        /// Names or ids; the first 12 characters of an id are enough
         #[arg(required = true, value_name = "OPERATOR")]
         operators: Vec<String>,
     },
@@ -110,7 +110,7 @@ async fn issue(
         key::save(&path, key, &answer)?;
         let file = path.display();
         app.say(&format!(
-            "hand the file over on a safe way; its owner runs: bulkhead context import NAME {file}"
+            "hand the file over securely; its owner runs: bulkhead context import NAME {file}"
         ));
         return app.print_id(&answer.node_id);
     }

@@ -1,6 +1,6 @@
 //! How results are printed: tables, JSON, ids. Written once, so that every noun prints alike.
 //!
-//! Nothing is ever cut but ids in tables, and those only to a length that is still a unique prefix in practice.
+//! Only ids in tables are ever shortened, and only to a length that is still a unique prefix in practice.
 
 mod progress;
 pub(crate) mod template;
@@ -36,14 +36,14 @@ pub(crate) fn format(text: &str) -> Result<Format, String> {
         "jsonl" => Ok(Format::Jsonl),
         // There is one, and it is needed until the command ends.
         text if text.contains("{{") => Ok(Format::Template(Box::leak(text.into()))),
-        _ => Err("write table, json, jsonl, or what a line is to have, like '{{.Name}}'".into()),
+        _ => Err("write table, json, jsonl, or a template for each line, like '{{.Name}}'".into()),
     }
 }
 
 /// Which rows of a list are shown.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Filters {
-    /// Shows only what has this value; several must all hold
+    /// Shows only rows that have this value; with several filters, all must match
     #[arg(long = "filter", value_name = "KEY=VALUE", value_parser = filter)]
     filters: Vec<(String, String)>,
     /// Prints the list again each second, until Ctrl-C

@@ -102,14 +102,20 @@ pub(crate) fn from_status(status: &Status, place: &str) -> Refusal {
         return Refusal::new(code, path.display().to_string(), why.to_string(), why.hint());
     }
     let (code, help) = match status.code() {
-        Grpc::NotFound => (Code::NotFound, "the noun's 'ls' shows what there is"),
+        Grpc::NotFound => (
+            Code::NotFound,
+            "the 'ls' command of this kind of object lists what exists",
+        ),
         Grpc::AlreadyExists => (Code::NameTaken, "choose another name"),
-        Grpc::PermissionDenied => (Code::Denied, "use a context that may, see 'bulkhead context ls'"),
+        Grpc::PermissionDenied => (
+            Code::Denied,
+            "use a context that has the permission, see 'bulkhead context ls'",
+        ),
         Grpc::Unauthenticated => (
             Code::UnknownCaller,
             "ask for a new certificate: 'bulkhead operator issue'",
         ),
-        Grpc::FailedPrecondition => (Code::InUse, "remove what stands against it first"),
+        Grpc::FailedPrecondition => (Code::InUse, "first remove whatever still uses it"),
         Grpc::Aborted => (Code::Conflict, "look at the object and try again"),
         Grpc::InvalidArgument => (Code::Invalid, "correct it and try again"),
         Grpc::ResourceExhausted => (Code::OverLimit, "ask for less at once"),

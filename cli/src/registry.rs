@@ -1,4 +1,4 @@
-//! `registry`: where images come from that are not in the cluster, and who logs in there.
+//! `registry`: the addresses and logins of image registries outside the cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -20,7 +20,7 @@ use crate::refusal::{Code, OrRefuse as _, Refusal};
 /// What can be done with registries.
 #[derive(Debug, Subcommand)]
 pub(crate) enum RegistryVerb {
-    /// Says how a registry is reached and who logs in there; tried before it is kept
+    /// Stores the login and TLS settings of a registry, after trying them
     Login(Login),
     /// Lists the registries that the cluster knows
     #[command(visible_alias = "list")]
@@ -36,13 +36,13 @@ pub(crate) enum RegistryVerb {
 /// Flags of `registry login`.
 #[derive(Debug, Args)]
 pub(crate) struct Login {
-    /// The registry, as it begins the names of its images
+    /// The registry, as written at the start of its images' names
     #[arg(value_name = "HOST[:PORT]", default_value = "docker.io")]
     registry: String,
-    /// Who logs in; nobody unless said
+    /// The user name [default: anonymous]
     #[arg(short, long)]
     username: Option<String>,
-    /// The file with the password; '-' reads it from stdin, which is where it comes from unless said
+    /// The file with the password; '-', the default, reads it from stdin
     #[arg(
         long,
         value_name = "FILE",
@@ -54,10 +54,10 @@ pub(crate) struct Login {
     /// The same as '--password-file -', as Docker has it
     #[arg(long, conflicts_with = "password_file")]
     password_stdin: bool,
-    /// A file with the certificate of the authority under which the registry proves itself, PEM; the web's unless said
+    /// A PEM file with the CA certificate of the registry [default: the public CAs]
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// Speaks without TLS: everybody on the way sees the password, and can change what is sent but for what has a digest
+    /// Connects without TLS: anybody on the network path can read the password and change whatever is not pinned by a digest
     #[arg(long, conflicts_with = "ca")]
     plain_http: bool,
 }

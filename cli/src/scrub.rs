@@ -1,6 +1,6 @@
-//! A ticket on the command line: taken, with a warning, and off the line before anything else is done.
+//! Accepts a ticket on the command line with a warning, and removes it from there before anything else happens.
 //!
-//! What stands on a command line every user of the machine can read, as long as the program runs. A program cannot
+//! Every user of the machine can read a command line while its program runs. A program cannot
 //! change its own line without unsafe code, so it starts itself again in the same process, with the ticket on stdin and
 //! a line without it. What the shell's history keeps, and who looked in the moment before, no program can mend: so says
 //! the warning.

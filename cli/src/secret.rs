@@ -23,7 +23,7 @@ use crate::service::{self, Waiting};
 /// What can be done with secrets.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SecretVerb {
-    /// Stores a secret; its value never stands on a command line
+    /// Stores a secret; its value is never given on the command line
     Create {
         /// Its name, and that of its file under /run/secrets
         #[arg(value_parser = file_name)]
@@ -52,7 +52,7 @@ pub(crate) enum SecretVerb {
     Inspect(Named<Secret>),
     /// Shows which nodes hold a secret, since when and by which rule, and which did
     Trace {
-        /// Name or id, of which the first 12 characters will do
+        /// Name or id; the first 12 characters of an id are enough
         secret: String,
         #[command(flatten)]
         filters: Filters,
@@ -179,7 +179,7 @@ async fn trace(app: &mut App<'_>, secret: &str, filters: &Filters) -> Result<(),
         rows: exposed.secrets.iter().map(row).collect(),
     };
     app.list(listing, filters)?;
-    app.say("managers hold every secret, sealed; older tasks than a service's history are not known");
+    app.say("managers hold every secret, sealed; tasks older than a service's history are not listed");
     Ok(())
 }
 

@@ -19,13 +19,13 @@ pub(crate) enum TaskVerb {
     /// Lists the tasks
     #[command(visible_alias = "list")]
     Ls(Ls),
-    /// Shows tasks whole
+    /// Shows tasks in detail
     Inspect {
         /// Ids or unique prefixes of ids
         #[arg(required = true, value_name = "TASK")]
         tasks: Vec<String>,
     },
-    /// Says why a task is where it is, or nowhere
+    /// Explains why a task runs on its node, or why it has none
     Explain {
         /// Id or unique prefix of an id
         task: String,
@@ -35,7 +35,7 @@ pub(crate) enum TaskVerb {
 /// Which tasks a list has.
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
-    /// Ended ones, too
+    /// Also lists tasks that have ended
     #[arg(short, long)]
     all: bool,
     /// Only those of this service

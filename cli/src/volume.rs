@@ -25,15 +25,15 @@ use crate::secret::file_name;
                         one that is not there yet is made with the first of them."
 )]
 pub(crate) enum VolumeVerb {
-    /// Makes a volume; services make those that they name by themselves
+    /// Creates a volume; a service also creates the volumes that it names
     Create {
         /// Its name
         #[arg(value_parser = file_name)]
         name: String,
-        /// The worker that is to have it; unless said, the one that runs its first task
+        /// The worker that stores it [default: the one that runs its first task]
         #[arg(long)]
         node: Option<String>,
-        /// What fits on it, like 10g, which is set aside on its node's disk; unless said, as much as that disk has
+        /// Its size, like 10g, which is reserved on its node's disk [default: no limit but the disk]
         #[arg(long, value_parser = size_value)]
         size: Option<u64>,
         /// A label, key=value
@@ -43,29 +43,29 @@ pub(crate) enum VolumeVerb {
     /// Lists the volumes, where they are and who uses them
     #[command(visible_alias = "list")]
     Ls(Filters),
-    /// Shows volumes whole
+    /// Shows volumes in detail
     Inspect(Named<Volume>),
     /// Removes volumes that no service uses, and what is on them
     #[command(visible_alias = "remove")]
     Rm {
-        /// Names or ids, of which the first 12 characters will do
+        /// Names or ids; the first 12 characters of an id are enough
         #[arg(required = true, value_name = "VOLUME")]
         volumes: Vec<String>,
-        /// Forgets them at once, also where their node does not answer; what is on its disk stays there
+        /// Removes them at once, even if their node does not answer; their data then stays on its disk
         #[arg(short, long)]
         force: bool,
     },
     /// Writes what is on a volume to the output, as a tar archive with owners; stop the tasks that write to it first
     Export {
-        /// Name or id, of which the first 12 characters will do
+        /// Name or id; the first 12 characters of an id are enough
         volume: String,
     },
-    /// Fills a volume with the tar archive on the input, beside what is there; it is made where there is none
+    /// Unpacks a tar archive from stdin into a volume, beside its files; a missing volume is created
     Import {
         /// Its name
         #[arg(value_parser = file_name)]
         volume: String,
-        /// The worker that is to have a volume that is not there yet
+        /// The worker that stores the volume, if it has to be created
         #[arg(long)]
         node: Option<String>,
     },
@@ -124,7 +124,7 @@ async fn create(connection: &mut Connection, request: CreateVolumeRequest) -> Re
 async fn export(app: &mut App<'_>, volume: String) -> Result<(), Refusal> {
     if app.environment.stdout_terminal {
         let help = "send it to a file: 'bulkhead volume export NAME > FILE'";
-        let reason = "an archive is nothing for a terminal";
+        let reason = "an archive cannot be written to a terminal";
         return Err(Refusal::new(Code::BadField, "output", reason, help));
     }
     let start = copy::start(String::new(), volume, Way::Out("/".into()));

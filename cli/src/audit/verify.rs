@@ -34,7 +34,7 @@ pub(super) fn earlier(given: &str) -> Result<Head, String> {
         Ok(std::fs::read_to_string(given)?.trim().parse()?)
     };
     let head = given.parse().or_else(|_| from_file());
-    head.map_err(|why| format!("it is no head like 42:3f9c…, and no file that holds one: {why}"))
+    head.map_err(|why| format!("it is neither a head like 42:3f9c… nor a file that holds one: {why}"))
 }
 
 /// Reads the whole log.
@@ -44,7 +44,7 @@ pub(super) async fn fetch(connection: &mut Connection) -> Result<Log, Refusal> {
             return Ok(log);
         }
     }
-    let reason = "its oldest records went faster than they could be read";
+    let reason = "its oldest records were deleted faster than they could be read";
     Err(Refusal::new(Code::Busy, LOG, reason, "try again"))
 }
 

@@ -37,13 +37,13 @@ pub(super) const OTHER_KEY: &str = "name the recovery key that was in force when
 /// What can be done with backups.
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupVerb {
-    /// Writes the whole state of the cluster, sealed to its recovery key; nobody waits for it
+    /// Writes the whole state of the cluster, sealed to its recovery key, without pausing the cluster
     Create {
         /// The new file
         #[arg(short, long, value_name = "FILE")]
         output: PathBuf,
     },
-    /// Says what a backup is; with the recovery key also what is in it
+    /// Shows a backup's header, and with the recovery key also its contents
     Inspect {
         /// The backup
         file: PathBuf,
@@ -254,9 +254,7 @@ fn whole(path: &Path, key: &RecoveryKey) -> Result<Shown, Refusal> {
         return Err(damaged("its manifest is missing"));
     }
     if held.manifest.objects != held.objects || held.manifest.digest != held.digest.bytes() {
-        return Err(damaged(
-            "the objects in it are not those of the state that it is of",
-        ));
+        return Err(damaged("the objects in it do not match its manifest"));
     }
     let header = header.ok_or_else(|| damaged("its header is missing"))?;
     let held = Some(held);

@@ -33,7 +33,7 @@ pub(crate) enum CaVerb {
     Rotate(Rotate),
     /// Shows the root and how far a rotation is, node by node
     Status,
-    /// Takes a rotation back, while the old root still signs: the new root and its key are gone then
+    /// Cancels a rotation while the old root still signs; the new root and its key are deleted
     Cancel,
     /// Prints the roots that nodes trust, PEM: for a signer outside, and for other programs
     Roots,
@@ -55,7 +55,7 @@ pub(crate) struct MoveSigner {
 /// Flags of `cluster ca rotate`.
 #[derive(Debug, Args)]
 pub(crate) struct Rotate {
-    /// How long nodes are waited for; who is later comes back by its key within 30 days
+    /// How long to wait for nodes; a node that misses the deadline can enrol again with its key for 30 days
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration_in(limits::ROTATION_DEADLINES))]
     deadline: Duration,
     /// The old root's key is known to others: nothing leads from the old root to the new one, so that who is away must
@@ -159,7 +159,7 @@ fn read<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, PemError>) -> Res
     let Input { place, bytes } = input::read(path, most, CHECK)?;
     if bytes.len() > most {
         let why = format!("a file with one certificate or key has at most {most} bytes");
-        let help = "give the file with that alone";
+        let help = "name a file that holds nothing else";
         return Err(Refusal::new(Code::OverLimit, place, why, help));
     }
     parse(&bytes).map_err(|e| Refusal::new(Code::BadRoot, place, e.to_string(), e.hint()))

@@ -37,7 +37,7 @@ pub(crate) struct Join {
     admission: Admission,
     #[command(flatten)]
     manager: super::Addresses,
-    /// The name that this node wishes [default: the host's]
+    /// This node's name [default: the host's]
     #[arg(long)]
     name: Option<String>,
 }

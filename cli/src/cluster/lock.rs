@@ -45,9 +45,9 @@ pub(crate) struct Unlock {
 /// What can be done with the unlock key.
 #[derive(Debug, Subcommand)]
 pub(crate) enum UnlockKeyVerb {
-    /// Prints the unlock key; one that was made and not seen yet is used from then on
+    /// Prints the unlock key; a new key that was never shown takes effect now
     Show {
-        /// One of before, which a manager that was down since then still waits for [default: the newest]
+        /// An older key, for a manager that has been down since it was current [default: the newest]
         #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
         generation: Option<u32>,
     },

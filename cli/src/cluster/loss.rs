@@ -1,4 +1,4 @@
-//! `cluster restore` and `cluster recover`: a cluster that goes on without those who could decide about it.
+//! `cluster restore` and `cluster recover`: bring a cluster back after its managers, or their quorum, were lost.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -101,12 +101,12 @@ pub(super) async fn restore(options: Restore, app: &mut App<'_>) -> Result<(), R
     let roots = restored.operator.unwrap_or_default().roots;
     let root = roots.first().map_or_else(String::new, |der| backup::root(der));
     app.say(&format!(
-        "its root is {root}: whoever knows the recovery key's public half can seal a file to it, so compare"
+        "its root is {root}: whoever knows the recovery key's public half can forge a backup, so compare this root with the one that you knew"
     ));
     say_consequences(app, &raised);
     app.say("images were not in the backup: push them again, or tasks that need one wait");
     app.say(&format!(
-        "workers look for the old managers' addresses: one that {advertise} is not among joins again with a ticket"
+        "workers look for the old managers' addresses: a worker that does not know {advertise} must join again with a ticket"
     ));
     app.say("next: a rotation of the root begins by itself ('bulkhead cluster ca status'); make a backup when it is over,");
     app.say("      and add managers: 'bulkhead cluster ticket create --role manager'");
@@ -160,7 +160,7 @@ async fn recovered(program: &Connection, epoch: u64) -> Result<(), Refusal> {
             && status.phase() == Phase::Member
         {
             if status.epoch != epoch {
-                let reason = "the manager is what it was: the recovery failed";
+                let reason = "the recovery failed, and the manager is unchanged";
                 return Err(Refusal::new(Code::Internal, "cluster recover", reason, help));
             }
             if status.ready {

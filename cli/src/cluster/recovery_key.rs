@@ -31,7 +31,7 @@ pub(crate) enum RecoveryKeyVerb {
         /// The new file; keep it away from the managers, and more than once
         #[arg(short, long, value_name = "FILE")]
         output: PathBuf,
-        /// Even if the cluster has one: backups that were made before open with the old one alone
+        /// Replaces an existing key; older backups still need the old one
         #[arg(long)]
         replace: bool,
     },
@@ -49,7 +49,7 @@ pub(super) async fn run(verb: RecoveryKeyVerb, app: &mut App<'_>) -> Result<(), 
 async fn create(path: &Path, replace: bool, app: &mut App<'_>) -> Result<(), Refusal> {
     if app.global.socket.is_none() {
         let reason =
-            "who sets the recovery key can read every secret in the next backup, which no operator may";
+            "whoever sets the recovery key can read every secret in the next backup, which no operator may";
         let help = "set it on a manager's own machine: --socket DIR/manager.sock";
         return Err(Refusal::new(Code::BadField, "--socket", reason, help));
     }

@@ -1,4 +1,4 @@
-//! `cluster status`: one screen.
+//! `cluster status`: shows the state of the cluster on one screen.
 
 use std::time::Duration;
 

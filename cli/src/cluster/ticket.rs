@@ -1,4 +1,4 @@
-//! `cluster ticket`: the rights to join.
+//! `cluster ticket`: creates, lists and revokes the tickets with which nodes and operators join.
 
 use std::ops::RangeInclusive;
 use std::os::unix::fs::DirBuilderExt;
@@ -35,13 +35,13 @@ pub(crate) enum TicketVerb {
     /// Lists the tickets, without their secrets
     #[command(visible_alias = "list")]
     Ls(Filters),
-    /// Makes tickets worthless; who joined with one stays
+    /// Revokes tickets; nodes that already joined with them stay
     #[command(visible_alias = "rm")]
     Revoke {
         /// Ids or unique prefixes of ids
         #[arg(required_unless_present = "all", value_name = "TICKET")]
         tickets: Vec<String>,
-        /// All that there are, in one commit
+        /// Revokes all tickets, in one commit
         #[arg(long, conflicts_with = "tickets")]
         all: bool,
     },
@@ -63,10 +63,10 @@ pub(crate) struct Create {
     /// A label of the nodes that join with it, key=value
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
     label: Vec<Label>,
-    /// The node that joins with it is called so, and no other may use it
+    /// The name that the joining node gets; no other node may use the ticket
     #[arg(long, value_name = "NAME")]
     for_node: Option<String>,
-    /// Who joins with it waits until 'bulkhead node approve'
+    /// A node that joins with it waits for 'bulkhead node approve'
     #[arg(long)]
     approve: bool,
 }
@@ -198,7 +198,7 @@ fn next_steps(options: &Create, expires_at: i64, managers: &[&str]) -> Vec<Strin
     ];
     if options.approve {
         steps.push(
-            "who joins waits: 'bulkhead node ls' shows it, 'bulkhead node approve NAME' lets it in".into(),
+            "a joining node waits for approval: 'bulkhead node ls' shows it, 'bulkhead node approve NAME' lets it in".into(),
         );
     }
     steps

@@ -1,4 +1,4 @@
-//! Images between the cluster and registries outside. A manager speaks with those; here is shown how far it is.
+//! `image pull` and `image push`: a manager talks to the registry, and this module shows its progress.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Reads an OCI image layout, a folder or an archive, made by any tool, and believes none of it.
+//! Reads an OCI image layout, a folder or an archive, that any tool may have made. Nothing in it is trusted.
 //!
 //! The walk is index → manifest → config and layers; every size is checked before a byte is read for it, and every digest before
 //! anything is believed that a blob says. Of a layer nothing is believed: whoever stores it holds it against its digest, and so does
@@ -265,7 +265,7 @@ impl Layout {
                 }
             }
             other => {
-                let reason = format!("index.json lists a '{other}' where a manifest is due");
+                let reason = format!("index.json lists a '{other}' where a manifest is expected");
                 self.unsupported(&reason, "convert it to OCI format: skopeo copy … oci:FOLDER:NAME")
             }
         }
@@ -320,7 +320,7 @@ impl Layout {
         let reader = self.reader(path)?;
         let size = reader.size();
         if size > limit {
-            let reason = format!("'{path}' has {size} bytes where at most {limit} are due");
+            let reason = format!("'{path}' has {size} bytes where at most {limit} are expected");
             let help = "make the archive again";
             return Err(Refusal::new(Code::DamagedBlob, &self.name, reason, help));
         }

@@ -1,4 +1,4 @@
-//! `image`: what the cluster's own store holds, and how it gets there.
+//! `image`: lists the images in the cluster's own store, and loads images into it.
 
 use std::cell::RefCell;
 use std::io::Write as _;
@@ -66,7 +66,7 @@ pub(crate) enum ImageVerb {
         #[arg(value_parser = image_name)]
         to: Option<String>,
     },
-    /// Checks such an image, without a cluster
+    /// Checks an archive or OCI layout, without a cluster
     Check {
         /// The archive, or the layout's folder
         path: PathBuf,
@@ -77,7 +77,7 @@ pub(crate) enum ImageVerb {
     /// Lists the stored images
     #[command(visible_alias = "list")]
     Ls(Filters),
-    /// Shows images whole
+    /// Shows images in detail
     Inspect(Named<Image>),
     /// Removes images that no service uses
     #[command(visible_alias = "remove")]

@@ -30,7 +30,7 @@ fn promotion_step(node: &Node, votes: bool) -> Option<&'static str> {
     match node.role() {
         Role::Manager if votes => None,
         Role::Manager => Some("receives the log and the key ring"),
-        _ => Some("is to hear of it"),
+        _ => Some("has not yet heard of its promotion"),
     }
 }
 
@@ -40,7 +40,7 @@ fn demotion_step(node: &Node, votes: bool) -> Option<&'static str> {
         // It speaks as one only once its store is gone.
         Role::Standby if node.status() == NodeStatus::Ready => None,
         Role::Standby => Some("wipes its store"),
-        _ if votes => Some("is to leave the quorum"),
+        _ if votes => Some("has not yet left the quorum"),
         _ => Some("left the quorum"),
     }
 }

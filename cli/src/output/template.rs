@@ -53,7 +53,7 @@ fn line(template: &str, json: &Value, headers: &[&str], cells: &[String]) -> Res
     let mut rest = template;
     while let Some((before, after)) = rest.split_once("{{") {
         let Some((field, after)) = after.split_once("}}") else {
-            return Err(wrong("a place has no '}}'", json));
+            return Err(wrong("a '{{' is not closed by '}}'", json));
         };
         let field = field.trim();
         let value = value(field, json, headers, cells);

@@ -1,4 +1,4 @@
-//! Images from and to registries outside: this manager takes one, and stores it as any other, or sends one there.
+//! `PullImage` and `PushImage`: this manager copies an image from or to a registry outside the cluster, and reports its progress.
 
 use std::time::Duration;
 

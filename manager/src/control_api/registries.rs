@@ -113,8 +113,8 @@ pub(super) fn refused(registry: &str, error: &RemoteError) -> Status {
         RemoteError::Dial(bulkhead_identity::DialError::Tls { .. }) => {
             format!("a registry with a certificate of your own: `{login} --ca FILE`; one without any: --plain-http")
         }
-        RemoteError::Limited(_) => "wait as long, or log in: registries give more to users that they know".into(),
-        _ => "the managers speak with registries: check their way out, or load an archive with `bulkhead image load`".into(),
+        RemoteError::Limited(_) => "wait that long, or log in: registries allow more requests after a login".into(),
+        _ => "the managers connect to registries: check their outbound network, or load an archive with `bulkhead image load`".into(),
     };
     let (code, grpc) = match error {
         RemoteError::Login => (Code::RegistryLogin, tonic::Code::PermissionDenied),

@@ -1,4 +1,4 @@
-//! Blobs that nothing refers to go, after a grace in which an image under way can still claim them.
+//! Removes blobs that no image refers to, after a grace period in which an image that is being loaded can still claim them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

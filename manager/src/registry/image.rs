@@ -1,4 +1,4 @@
-//! What an image's manifest and config say, believed only where it can be checked.
+//! Parses and checks the manifest and the config of an image.
 //!
 //! OCI image specification 1.1: manifest.md and config.md. Unknown fields are allowed there and passed over here;
 //! `urls` of a descriptor are never followed.

@@ -1,4 +1,4 @@
-//! Layers of images: what each entry of an archive comes to, and what is refused.
+//! Reads image layers: it turns each entry of an archive into a step to carry out, or refuses it.
 //!
 //! Nothing is written here. The launcher carries out each [`Step`] in a sandbox of its own; the command line only looks whether there
 //! is one for each entry, before it sends an image. So what a worker cannot unpack is refused when it is loaded, with the same words.

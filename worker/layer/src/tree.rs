@@ -1,4 +1,4 @@
-//! The files that the entries read so far have made, by name: what a later entry replaces, and where links lead.
+//! The tree of files that a layer's entries have made so far. It tells what a later entry replaces, and where links lead.
 
 use std::collections::BTreeMap;
 

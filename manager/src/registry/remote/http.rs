@@ -1,4 +1,4 @@
-//! One request to a registry, with everything bounded that comes back.
+//! One HTTP request to a registry. The size and duration of its answer are bounded.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -51,7 +51,7 @@ pub(crate) enum RemoteError {
     #[error("the connection broke")]
     Http(#[from] hyper::Error),
     /// It sent nothing for too long.
-    #[error("it fell silent")]
+    #[error("it stopped answering")]
     Silent,
     /// The content ended before its size.
     #[error("it ended too early")]
@@ -77,7 +77,7 @@ pub(crate) enum RemoteError {
         said: String,
     },
     /// It sends to where no image should come from.
-    #[error("it sends to {0}, which is not safe")]
+    #[error("it redirects to {0}, which is not safe")]
     Redirect(String),
     /// More than is read.
     #[error("it sends a document of more than {0} bytes")]
@@ -197,7 +197,7 @@ impl Remote {
                     *lock(&self.authorization) = Some(accepted);
                 }
                 status if status.is_redirection() => {
-                    place = self.sent_to(&place, &answer, "a redirect to nowhere")?;
+                    place = self.sent_to(&place, &answer, "a redirect without an address")?;
                     redirects += 1;
                     if redirects > REDIRECTS {
                         return Err(RemoteError::Redirect(place.address));
@@ -236,7 +236,7 @@ impl Remote {
             return self.basic().ok_or(RemoteError::Login);
         }
         let realm = parameter(parameters, "realm").filter(|_| scheme.eq_ignore_ascii_case("bearer"));
-        let realm = realm.ok_or(RemoteError::Format("a way to log in that is not known here"))?;
+        let realm = realm.ok_or(RemoteError::Format("an unknown authentication scheme"))?;
         let mut place = self.place.parse(&realm)?;
         if !place.tls && self.place.tls {
             return Err(RemoteError::Redirect(place.address));
@@ -284,7 +284,7 @@ fn bearer(document: &[u8]) -> Result<HeaderValue, RemoteError> {
         .and_then(|it| it.token.or(it.access_token))
         .map(Zeroizing::new);
     let header = token.and_then(|token| secret(&Zeroizing::new(format!("Bearer {}", *token))));
-    header.ok_or(RemoteError::Format("no token where one was due"))
+    header.ok_or(RemoteError::Format("no token where one was expected"))
 }
 
 /// The value of `name="value"` in a challenge (RFC 9110, 11.2).
