@@ -146,6 +146,8 @@ impl Campaign {
         made: &mut Made,
     ) -> anyhow::Result<Run> {
         let scenario = &self.scenario;
+        // Before the capture: the frames of this upload can hold no secret, and must not count as coverage.
+        workload::store_probe(cluster, made).await?;
         let canaries = canary::canaries(&scenario.services)?;
         // Frames are looked at from before the secrets are stored, where the network is this program's own.
         let needles: Vec<_> = canaries.iter().map(|it| it.needles.clone()).collect();

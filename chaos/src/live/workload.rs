@@ -40,15 +40,20 @@ const ASKERS: usize = 2;
 /// What a run made in a cluster, by kinds and names; a cluster that stays gets rid of these and of nothing else.
 pub(super) type Made = Vec<(Kind, String)>;
 
-/// Stores the images and secrets of these services, and creates them.
+/// Stores the probe as an image.
+pub(super) async fn store_probe(cluster: &Cluster, made: &mut Made) -> anyhow::Result<()> {
+    pack_probe(&cluster.words, &cluster.probe, IMAGE).await?;
+    made.push((Kind::Image, IMAGE.to_owned()));
+    Ok(())
+}
+
+/// Stores the secrets and the other images of these services, and creates them.
 pub(super) async fn deploy(
     cluster: &Cluster,
     services: &[Service],
     canaries: &[Canary],
     made: &mut Made,
 ) -> anyhow::Result<()> {
-    pack_probe(&cluster.words, &cluster.probe, IMAGE).await?;
-    made.push((Kind::Image, IMAGE.to_owned()));
     let mut control = cluster.control()?;
     for Canary { request, .. } in canaries {
         made.push((Kind::Secret, request.name.clone()));
