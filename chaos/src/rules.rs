@@ -6,6 +6,8 @@ use clap::ValueEnum;
 use serde::Serialize;
 
 /// One rule. A run says of each whether it held, was broken, or was not put to the test.
+///
+/// No flag takes a rule: `ValueEnum` is derived for its list of all variants, whose order is that of reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Rule {

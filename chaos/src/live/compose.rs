@@ -92,14 +92,12 @@ pub(super) async fn at(
     below: &Path,
     journal: &mut Journal,
 ) -> anyhow::Result<Cluster> {
-    let (own, path) = (
-        format!("bulkhead-chaos-{}", std::process::id()),
-        file.display().to_string(),
-    );
+    let path = file.display().to_string();
     anyhow::ensure!(
         file.is_file(),
         "{path} is not there: name the compose file, which is chaos/compose/docker-compose.yml in the source"
     );
+    let own = format!("bulkhead-chaos-{}", std::process::id());
     let name = project.unwrap_or(&own);
     let compose = ["docker-compose", "-f", &path, "-p", name];
     if project.is_none() {

@@ -526,9 +526,11 @@ impl<'a> Driver<'a> {
             }
         }
         self.take_back(one).await?;
-        for at in nodes.into_iter().filter(|_| matches!(does, Does::Unplugs)) {
-            self.cluster.plug(at).await?;
-            self.record.seen().addresses[at] = self.cluster.nodes[at].address;
+        if matches!(does, Does::Unplugs) {
+            for at in nodes {
+                self.cluster.plug(at).await?;
+                self.record.seen().addresses[at] = self.cluster.nodes[at].address;
+            }
         }
         self.done[number - 1].end_us = self.record.now_us();
         Ok(())

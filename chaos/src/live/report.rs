@@ -107,9 +107,9 @@ pub(super) fn write(campaign: &Campaign, run: &Run) -> io::Result<Verdict> {
     });
     let covered = |what, count, least| Covered { what, count, least };
     // Some find nobody to strike, as the leader while there is none.
-    let most = (scenario.strikes.len() as u64 * 7).div_ceil(10);
+    let least_faults = (scenario.strikes.len() as u64 * 7).div_ceil(10);
     let mut coverage = vec![
-        covered("faults", run.struck().count() as u64, most),
+        covered("faults", run.struck().count() as u64, least_faults),
         covered("writes acknowledged", run.counts[Tried::Accepted], 20),
     ];
     if let Some(Captured { frames, .. }) = run.captured {
@@ -283,10 +283,8 @@ fn slope(samples: &[Sample]) -> Option<f64> {
     if rest.len() < 30 {
         return None;
     }
-    let (hours, kib) = (
-        |it: &Sample| it.at_us as f64 / 3.6e9,
-        |it: &Sample| it.resident_kib as f64,
-    );
+    let hours = |it: &Sample| it.at_us as f64 / 3.6e9;
+    let kib = |it: &Sample| it.resident_kib as f64;
     let mean = |of: &dyn Fn(&Sample) -> f64| rest.iter().map(of).sum::<f64>() / rest.len() as f64;
     let (mean_hours, mean_kib) = (mean(&hours), mean(&kib));
     let covariance = mean(&|it| (hours(it) - mean_hours) * (kib(it) - mean_kib));

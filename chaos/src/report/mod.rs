@@ -26,7 +26,7 @@ use crate::sim::{Level, Plan};
 /// The format of `report.json`. It rises when a field changes its meaning or goes; new fields may come without.
 const SCHEMA: u32 = 1;
 
-/// How a run ended.
+/// How a run ended. The numbers are the program's exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Verdict {

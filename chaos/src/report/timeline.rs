@@ -63,10 +63,9 @@ impl Lane {
     /// Begins a bar, which lasts until the next one or [`Lane::end`].
     pub(crate) fn begin(&mut self, from_us: u64, colour: Colour) {
         self.end(from_us);
-        let to_us = OPEN;
         self.bars.push(Bar {
             from_us,
-            to_us,
+            to_us: OPEN,
             colour,
         });
     }
