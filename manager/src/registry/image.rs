@@ -106,8 +106,9 @@ pub(super) fn media_type(manifest: &[u8]) -> String {
 
 #[derive(Deserialize)]
 struct ConfigFile {
-    #[serde(flatten)]
-    platform: Platform,
+    // Not a flattened `Platform`: serde would then keep all unknown fields in memory instead of skipping them.
+    os: String,
+    architecture: String,
     config: Option<Execution>,
     rootfs: RootFs,
 }
@@ -283,8 +284,10 @@ fn short(text: &str) -> String {
 pub fn describe(manifest: Digest, content: &[u8], config: &[u8]) -> Result<Image, ImageError> {
     let (_, mut image) = parse(manifest, content)?;
     let file: ConfigFile = read("config", config)?;
-    if !file.platform.fits() {
-        return Err(for_others([&file.platform]));
+    let (os, architecture) = (file.os, file.architecture);
+    let platform = Platform { os, architecture };
+    if !platform.fits() {
+        return Err(for_others([&platform]));
     }
     let (named, layers) = (file.rootfs.diff_ids.len(), image.layers.len());
     if file.rootfs.kind != "layers" || named != layers {

@@ -482,6 +482,17 @@ fn what_this_cluster_does_not_run_is_refused_with_its_reason() {
 }
 
 #[test]
+fn unknown_fields_of_a_config_are_skipped() {
+    let layer = b"layer".to_vec();
+    let mut config = config(&[&Digest::of(&layer).to_string()]);
+    // Deeper than serde_json builds values.
+    config["history"] = (0..200).fold(serde_json::Value::Null, |inner, _| serde_json::json!([inner]));
+    let config = config.to_string().into_bytes();
+    let manifest = manifest(&config, &layer).to_string().into_bytes();
+    describe(Digest::of(&manifest), &manifest, &config).expect("an image");
+}
+
+#[test]
 fn a_document_nested_without_end_is_refused() {
     let deep = "[".repeat(100_000);
     assert!(matches!(
