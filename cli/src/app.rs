@@ -80,6 +80,7 @@ impl<'a> App<'a> {
     pub(crate) fn new_context_name(&self) -> String {
         self.global.context.as_deref().unwrap_or(DEFAULT).to_owned()
     }
+
     /// The operator's contexts.
     pub(crate) fn contexts(&self) -> Contexts {
         Contexts::under(&self.environment.config)
