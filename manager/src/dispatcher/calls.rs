@@ -30,7 +30,6 @@ const LOOKED_AT: usize = 16 * limits::CALLED_TASKS;
 pub(super) fn told(state: &State, node: NodeId) -> CalledServices {
     // Those that are to stop, too: their calls go on to their end. One that counts as lost may run there still, and is not to be left without its
     // service's word. Most tasks of a node have their spec in common with others.
-
     let mut specs = BTreeMap::new();
     for task in view::tasks_of(state, node).filter(|task| task.is_live() || task.state() == TaskState::Lost) {
         let key = (&task.service_id, task.spec_version);

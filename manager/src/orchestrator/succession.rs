@@ -59,8 +59,9 @@ pub(crate) fn plan(state: &State, old: impl IntoIterator<Item = Key>, now_ms: i6
             plan.steps
                 .extend(state.one::<Secret>(old.key).map(Step::deleting));
         }
+        let last = old.last(state);
         for service in users {
-            let moved = moved(state, service, old, old.last(state), now_ms);
+            let moved = moved(state, service, old, last, now_ms);
             plan.steps.extend(moved.map(|new| Step::replacing(service, new)));
         }
     }

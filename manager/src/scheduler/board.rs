@@ -152,8 +152,12 @@ impl Board {
 
     /// Takes back what [`Board::list`] noted of this version of the task.
     fn unlist(&mut self, state: &State, task: &Task) {
-        Wish::of(state, task).and_then(|wish| self.wishes.remove(&wish));
-        held_id(task).and_then(|id| self.held.remove(&id));
+        if let Some(wish) = Wish::of(state, task) {
+            self.wishes.remove(&wish);
+        }
+        if let Some(id) = held_id(task) {
+            self.held.remove(&id);
+        }
     }
 
     /// Counts what a task holds, as this state has it.

@@ -1,9 +1,9 @@
 //! Why a task has no node: each node with every filter that refused it, and the nearest fix.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bulkhead_proto::wire::{self, Node, NodeVerdict, Placement};
 use bulkhead_raft::state::State;
-
-use std::collections::{BTreeMap, BTreeSet};
 
 use super::draft::Draft;
 use super::filter::refusals;
