@@ -26,13 +26,13 @@ pub enum Stream {
     /// The task's standard output.
     Output = 1,
     /// The task's standard error.
-    Error,
+    Error = 2,
     /// Output that could not be written down: the content is its length in bytes, in decimal.
-    Lost,
+    Lost = 3,
     /// The end of this file; more is in the file with the next number.
-    Continued,
+    Continued = 4,
     /// The end of this file and of the task.
-    End,
+    End = 5,
 }
 
 /// One piece of output, as it was written: not always a whole line, sometimes several.
