@@ -155,7 +155,8 @@ impl Runtime {
         // The answer decides: a task whose values did not all arrive is refused, and a far end that has read
         // them may already be closed.
         let asked = self.call(request, far.into_iter().map(Into::into).collect());
-        match tokio::join!(asked, hand_over).0?.0 {
+        let (answer, _handed) = tokio::join!(asked, hand_over);
+        match answer?.0 {
             Reply::Started(status) => Ok(status),
             _ => Err(RuntimeError::Unfitting),
         }

@@ -124,8 +124,9 @@ impl LocalTask {
             let answer = move |datagram: &[u8]| answers.send(to, from, datagram);
             match address::called(to) {
                 Some(DNS) => {
-                    let said = names::answer(&datagram, has_v6, |name| self.resolve(name));
-                    said.inspect(|said| answer(said));
+                    if let Some(said) = names::answer(&datagram, has_v6, |name| self.resolve(name)) {
+                        answer(&said);
+                    }
                 }
                 Some(meant) => exchanges.bring((from, to), datagram, |said| {
                     self.clone().exchange(Client { said, answer }, meant)

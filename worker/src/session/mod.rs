@@ -347,7 +347,7 @@ struct Stream {
 }
 
 /// Streams that this worker opened beside the session, for logs or programs. Dropping it ends them.
-type Streams = JoinSet<Result<(), ()>>;
+type Streams = JoinSet<()>;
 
 /// Serves one more of them, which the manager knows by this number. `serve` is told how many others there are.
 fn open<F>(streams: &mut Streams, stream: u64, serve: impl FnOnce(usize) -> F)
@@ -356,7 +356,7 @@ where
 {
     while streams.try_join_next().is_some() {}
     let ended = move |error| tracing::debug!(stream, %error, "a stream beside the session ended early");
-    streams.spawn(serve(streams.len()).map_err(ended));
+    streams.spawn(serve(streams.len()).unwrap_or_else(ended));
 }
 
 /// The agent's next message, taken only when there is room to send it.
