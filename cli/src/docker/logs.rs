@@ -28,15 +28,11 @@ pub(super) async fn follow(connection: &mut Connection, of: &Value, query: Query
     let tasks = tasks.iter().filter_map(|it| it.of::<Task>());
     let nodes: BTreeMap<_, _> = tasks.map(|it| (it.id.clone(), text::id(&it.node_id))).collect();
     let frames = move |answer: LogsResponse| {
-        let frame = |line: &LogLine| {
-            frame(
-                line,
-                &query,
-                &service,
-                nodes.get(&line.task_id).map_or("", String::as_str),
-            )
+        let framed = |line: &LogLine| {
+            let node = nodes.get(&line.task_id).map_or("", String::as_str);
+            frame(line, &query, &service, node)
         };
-        answer.lines.iter().flat_map(frame).collect()
+        answer.lines.iter().flat_map(framed).collect()
     };
     let lines = connection.ask("logs", request, Control::logs).await?;
     Ok(super::streamed(lines, frames))
