@@ -171,13 +171,12 @@ impl Carrier for Port {
             Pin::new(&mut requests).peek().await; // the first request opens the connection
             let program = port.cluster.program(to);
             let program = program.ok_or_else(|| Status::unavailable("nobody listens"))?;
-            if method == Method::RaftInstallSnapshot {
+            let answers = program.service.serve(method, Extensions::new(), requests.boxed());
+            let answers = answers.await;
+            if method == Method::RaftInstallSnapshot && answers.is_ok() {
                 port.cluster.record.count(Tried::SnapshotsSent);
             }
-            let answers = program.service.serve(method, Extensions::new(), requests.boxed());
-            let answers = answers
-                .await
-                .unwrap_or_else(|refusal| stream::iter([Err(refusal)]).boxed());
+            let answers = answers.unwrap_or_else(|refusal| stream::iter([Err(refusal)]).boxed());
             let from = program.life;
             Ok(answers
                 .then(move |answer| port.clone().receive(from, method, answer))
