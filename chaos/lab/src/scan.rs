@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use data_encoding::{BASE64, HEXLOWER, HEXUPPER};
+use memchr::memmem;
 
 use crate::system::{Mapping, mappings};
 
@@ -18,7 +19,6 @@ const OVERLAP_BYTES: usize = 1 << 10;
 #[derive(Debug, Clone)]
 pub struct Needles {
     forms: Vec<(String, Vec<u8>)>,
-    first: [bool; 256],
 }
 
 /// Where one form of the value is.
@@ -45,12 +45,10 @@ impl Needles {
             let whole = &rest[..rest.len() / 3 * 3];
             forms.push((format!("base64+{skipped}"), BASE64.encode(whole).into_bytes()));
         }
-        let mut first = [false; 256];
         for (name, form) in &forms {
             assert!(form.len() > 16 && form.len() < OVERLAP_BYTES, "{name}");
-            first[usize::from(form[0])] = true;
         }
-        Self { forms, first }
+        Self { forms }
     }
 
     /// The value in bytes that are at hand.
@@ -61,20 +59,15 @@ impl Needles {
     }
 
     fn search(&self, bytes: &[u8], base: u64, place: &str, found: &mut Vec<Finding>) {
-        for (at, byte) in bytes.iter().enumerate() {
-            if !self.first[usize::from(*byte)] {
-                continue;
-            }
-            for (name, form) in &self.forms {
-                if bytes[at..].starts_with(form) {
-                    let finding = Finding {
-                        place: place.to_owned(),
-                        form: name.clone(),
-                        at: base + at as u64,
-                    };
-                    if !found.contains(&finding) {
-                        found.push(finding);
-                    }
+        for (name, form) in &self.forms {
+            for at in memmem::find_iter(bytes, form) {
+                let finding = Finding {
+                    place: place.to_owned(),
+                    form: name.clone(),
+                    at: base + at as u64,
+                };
+                if !found.contains(&finding) {
+                    found.push(finding);
                 }
             }
         }
