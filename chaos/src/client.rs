@@ -278,7 +278,8 @@ pub(crate) async fn make_registers(control: &mut Control, history: &History) -> 
         let (called, action) = (history.now_us(), Action::Swap { from: None, to });
         let number = history.did().contended.called(register, called, action);
         let change = control.create_service(request).await?.into_inner();
-        let (now, answer) = (history.now_us(), Some((Told::Done, Some(change.index))));
+        let now = history.now_us();
+        let answer = Some((Told::Done, Some(change.index)));
         history.did().contended.returned(register, number, now, answer);
     }
     Ok(())

@@ -52,7 +52,8 @@ impl Did {
     pub(crate) fn against(&self, there: &BTreeSet<String>) -> Vec<(Rule, String)> {
         let mut wrong = Vec::new();
         for (name, fate) in &self.made {
-            let (kept, absent) = (Rule::AcknowledgedIsKept, Rule::RefusedNeverAppears);
+            let kept = Rule::AcknowledgedIsKept;
+            let absent = Rule::RefusedNeverAppears;
             wrong.push(match (fate, there.contains(name)) {
                 (Fate::Made, false) => (kept, format!("{name} was acknowledged, and is not there")),
                 (Fate::Removed, true) => (

@@ -162,7 +162,8 @@ fn dot(calls: &[SeenCall]) -> String {
             (0, refused) => (format!("{refused} refused"), "red"),
             (passed, refused) => (format!("{passed}, {refused} refused"), "red"),
         };
-        let (from, to) = (quoted(from), quoted(to));
+        let from = quoted(from);
+        let to = quoted(to);
         picture += &format!("  {from} -> {to} [label=\"{label}\", color={color}];\n");
     }
     picture + "}\n"

@@ -151,7 +151,8 @@ pub(crate) async fn run(verb: ClusterVerb, app: &mut App<'_>) -> Result<(), Refu
 impl Init {
     /// For a trial on this machine.
     pub(crate) fn local(address: String, name: String) -> Self {
-        let (listen, advertise) = (Some(address), None);
+        let listen = Some(address);
+        let advertise = None;
         Self {
             addresses: Addresses { listen, advertise },
             lab: true,

@@ -233,7 +233,8 @@ pub(crate) fn duration_in(
 ) -> impl Fn(&str) -> Result<Duration, String> + Clone {
     move |given| {
         let duration = quantity::duration(given).map_err(|e| e.one_line())?;
-        let (least, most) = (text::rough(*bounds.start()), text::rough(*bounds.end()));
+        let least = text::rough(*bounds.start());
+        let most = text::rough(*bounds.end());
         match bounds.contains(&duration) {
             true => Ok(duration),
             false => Err(format!("from {least} to {most}")),

@@ -503,7 +503,9 @@ fn clocks_apart(ours: i64, theirs: i64, address: &str, reason: &str) -> Option<R
     if apart <= limits::CLOCK_SKEW {
         return None;
     }
-    let (ours, theirs, apart) = (text::date(ours), text::date(theirs), text::rough(apart));
+    let ours = text::date(ours);
+    let theirs = text::date(theirs);
+    let apart = text::rough(apart);
     let reason = format!(
         "this machine's clock says {ours}, the one at {address} says {theirs}: they are {apart} apart; {reason}"
     );

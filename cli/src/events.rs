@@ -81,15 +81,18 @@ fn render(event: &Event, format: Format) -> Option<String> {
         event::Change::Deleted(gone) => ("removed", gone.kind(), &*gone.id, None),
     };
     let name = object.filter(|_| kind != Kind::Cluster).and_then(Any::name);
-    let (name, detail) = (name.unwrap_or_default(), object.map(detail).unwrap_or_default());
-    let (kind, id) = (about(kind, false)?.noun, text::id(id));
+    let name = name.unwrap_or_default();
+    let detail = object.map(detail).unwrap_or_default();
+    let kind = about(kind, false)?.noun;
+    let id = text::id(id);
     if format != Format::Table {
         return Some(json_line(&json!({
             "index": event.index, "at": text::time(event.at), "actor": event.actor,
             "action": action, "kind": kind, "id": id, "name": name, "detail": detail,
         })));
     }
-    let (at, id) = (text::date(event.at), text::short(&id));
+    let at = text::date(event.at);
+    let id = text::short(&id);
     let words = text::joined(&[&at, kind, &id, name, action, &detail], " ");
     Some(lines(&[format!("{words} (by {})", event.actor)]))
 }

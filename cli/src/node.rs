@@ -200,7 +200,8 @@ pub(crate) async fn run(verb: NodeVerb, app: &mut App<'_>) -> Result<(), Refusal
 /// The secrets that a node holds or held.
 async fn held_secrets(connection: &mut Connection, node: &str) -> Result<Vec<ExposedSecret>, Refusal> {
     let place = format!("node {node}");
-    let (node, secret) = (node.to_owned(), String::new());
+    let node = node.to_owned();
+    let secret = String::new();
     let request = GetExposureRequest { node, secret };
     let exposure = connection.ask(&place, request, Control::get_exposure).await?;
     Ok(exposure.secrets)
@@ -314,7 +315,8 @@ async fn change(app: &mut App<'_>, nodes: &[String], mut update: UpdateNodeReque
     for selector in nodes {
         update.request_id = text::new_id().to_vec();
         update.selector.clone_from(selector);
-        let (mut connection, place) = (app.connect()?, format!("node {selector}"));
+        let mut connection = app.connect()?;
+        let place = format!("node {selector}");
         let changed = connection.change(&place, update.clone(), Control::update_node);
         app.print_id(&changed.await?.id)?;
     }
@@ -378,7 +380,9 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), Refusal> {
             app.say(&warning);
         }
         for (_, who) in waiting {
-            let (name, from, key) = (&who.name, or_unknown(&who.seen), hex(&who.key_id));
+            let name = &who.name;
+            let from = or_unknown(&who.seen);
+            let key = hex(&who.key_id);
             app.say(&format!(
                 "{name} waits for 'bulkhead node approve {name}' or 'node reject {name}': from {from}, key {key}"
             ));
@@ -388,7 +392,8 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), Refusal> {
 }
 
 fn row(app: &App<'_>, node: &Node, status: &ClusterStatus) -> Row {
-    let (id, json) = (text::id(&node.id), json(node, status));
+    let id = text::id(&node.id);
+    let json = json(node, status);
     let simulated = if is_simulated(node) { ", simulated" } else { "" };
     let version = node.description.as_ref().map(|it| it.program_version.clone());
     let cells = vec![

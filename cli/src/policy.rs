@@ -252,7 +252,8 @@ async fn why(app: &App<'_>, service: &str, caller: &str, request: &Request) -> R
     let caller = of(app, caller).await?;
     Ok(match verdict(&say, &caller.name, request) {
         (Exit::Done, _) if !caller.calls.iter().any(|it| it.service == spec.name) => {
-            let (caller, name) = (&caller.name, &spec.name);
+            let caller = &caller.name;
+            let name = &spec.name;
             let why = format!("'{name}' would let it, but '{caller}' has no --calls {name}");
             (Exit::Denied, format!("refused: {why}"))
         }

@@ -85,7 +85,8 @@ async fn login(login: Login, app: &mut App<'_>) -> Result<(), Refusal> {
         ca: ca.unwrap_or_default(),
         plain_http: login.plain_http,
     };
-    let (mut connection, place) = (app.connect()?, format!("registry {}", login.registry));
+    let mut connection = app.connect()?;
+    let place = format!("registry {}", login.registry);
     let set = connection.change_within(Patience::BLOBS, &place, request, Control::set_registry);
     set.await?;
     app.print(&format!("{}\n", login.registry))

@@ -90,7 +90,8 @@ fn use_json(it: &SecretUse) -> Value {
 }
 
 fn rule(it: &ExposedSecret) -> String {
-    let (service, slot) = (&it.service_name, it.slot);
+    let service = &it.service_name;
+    let slot = it.slot;
     format!("service {service} uses it, and task {service}.{slot} was assigned there")
 }
 

@@ -84,7 +84,8 @@ impl Purpose<'_> {
             Purpose::Introduction => (b"bulkhead introduce 1\0".as_slice(), b"".as_slice()),
         };
         let Subject { cluster, node, .. } = certificate.subject();
-        let (challenge, csr) = (Sha256::digest(challenge), Sha256::digest(csr));
+        let challenge = Sha256::digest(challenge);
+        let csr = Sha256::digest(csr);
         [purpose, cluster.as_bytes(), node.as_bytes(), &challenge, &csr].concat()
     }
 }

@@ -185,7 +185,8 @@ pub async fn ask(current: &Credentials, managers: &[ManagerAddress], known: &Kno
         asked.push(async move {
             let answer = timeout(CALL, ask_one(current, node, address, known)).await;
             answer.unwrap_or(Err(ComebackError::Late)).inspect_err(|error| {
-                let (manager, error) = (address, error as &dyn std::error::Error);
+                let manager = address;
+                let error = error as &dyn std::error::Error;
                 tracing::debug!(manager, error, "a manager does not say who the managers are");
             })
         });

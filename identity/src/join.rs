@@ -105,7 +105,8 @@ pub struct Failure {
 }
 
 fn failure(code: Code, message: impl Into<String>, hint: &str) -> Failure {
-    let (message, hint) = (message.into(), hint.to_owned());
+    let message = message.into();
+    let hint = hint.to_owned();
     Failure { code, message, hint }
 }
 
@@ -206,7 +207,8 @@ impl Joiner<'_> {
     async fn until_judged(&self, first: &EnrolResponse, steps: &Steps) -> Result<Answered, JoinError> {
         const STEP: &str = "approval";
         // What an operator is to do, and how he knows this node.
-        let (name, until) = (quoted(&first.name), time_text(first.waits_until));
+        let name = quoted(&first.name);
+        let until = time_text(first.waits_until);
         let key = self.attempt.key.key_id();
         let detail = format!("for 'bulkhead node approve {name}', until {until}; this node's key is {key}");
         steps.report(STEP, StepState::Waiting, detail, None).await;
@@ -274,7 +276,9 @@ impl Joiner<'_> {
     /// Takes an answer that is a certificate for our key, of the ticket's cluster and our role, under roots that include the
     /// one that the ticket names.
     fn accept(&self, answered: Answered) -> Result<Enrolled, JoinError> {
-        let (address, answer, named) = (answered.address, answered.answer, answered.bundle.ders());
+        let address = answered.address;
+        let answer = answered.answer;
+        let named = answered.bundle.ders();
         let useless = |what: &str| {
             let message = format!("the manager at {address} gave a certificate that is of no use: {what}");
             let hint = "the manager may run another version; read its log before joining again, since the ticket was used";
@@ -289,7 +293,8 @@ impl Joiner<'_> {
         if certificate.key_id() != self.attempt.key.key_id() {
             return Err(useless("it is for another key"));
         }
-        let (wanted, got) = (self.request.role, certificate.subject().role);
+        let wanted = self.request.role;
+        let got = certificate.subject().role;
         if got != wanted {
             let message = format!("the ticket makes a {got}, and this program is a {wanted}");
             let hint = "make a ticket of this program's role: bulkhead cluster ticket create --role ROLE";
@@ -332,7 +337,8 @@ fn compare_clocks(ours_ms: i64, theirs_ms: i64) -> Result<(), JoinError> {
     if Duration::from_millis(ours_ms.abs_diff(theirs_ms)) <= CLOCK_SKEW {
         return Ok(());
     }
-    let (ours, theirs) = (time_text(ours_ms), time_text(theirs_ms));
+    let ours = time_text(ours_ms);
+    let theirs = time_text(theirs_ms);
     let message = format!("this machine's clock says {ours}, the manager's says {theirs}");
     let hint = "set both clocks, best by NTP, then join again; this manager did not hear the ticket";
     Err(JoinError::Unavailable(failure(Code::ClockSkew, message, hint)))

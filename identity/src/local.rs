@@ -56,7 +56,8 @@ pub type LocalConnection = Connection<Stream>;
 pub fn listen(path: &Path, own: Program) -> io::Result<BoxStream<'static, io::Result<LocalConnection>>> {
     #[cfg(feature = "simulated")]
     if let Some(world) = crate::simulated::world() {
-        let (mut accepted, uid) = (world.listen_local(path)?, rustix::process::geteuid().as_raw());
+        let mut accepted = world.listen_local(path)?;
+        let uid = rustix::process::geteuid().as_raw();
         let accepted = stream::poll_fn(move |cx| accepted.poll_recv(cx));
         return Ok(accepted.map(move |stream| Ok(local(stream, uid))).boxed());
     }

@@ -118,7 +118,8 @@ impl LeftOut {
 
     /// Forgets the kinds whose time is over, and tells of those that were too many how many were left out.
     fn tell_now(&self) {
-        let (now, mut over) = (self.clock.monotonic(), Vec::new());
+        let now = self.clock.monotonic();
+        let mut over = Vec::new();
         self.kinds().retain(|_, kind| {
             let goes_on = now < kind.since + SPAN;
             if !goes_on && kind.lines > LINES {

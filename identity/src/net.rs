@@ -132,7 +132,8 @@ impl AsyncRead for Seated {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (this, before) = (self.get_mut(), buffer.filled().len());
+        let this = self.get_mut();
+        let before = buffer.filled().len();
         ready!(this.open(cx)?.poll_read(cx, buffer))?;
         if buffer.filled().len() > before {
             this.seat.hear();

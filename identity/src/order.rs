@@ -96,7 +96,8 @@ impl Order {
         not_before_ms: i64,
         not_after_ms: i64,
     ) -> Result<Self, IssueError> {
-        let (serial, key) = (authority::serial()?, key.clone());
+        let serial = authority::serial()?;
+        let key = key.clone();
         let what = What::Leaf { subject, key };
         Ok(Self::with_serial(serial, what, not_before_ms, not_after_ms))
     }

@@ -77,7 +77,8 @@ impl UnlockKey {
         msg: &[u8],
         entropy: &dyn Entropy,
     ) -> Result<Vec<u8>, EntropyError> {
-        let (nonce, aad) = (random::<NONCE_BYTES>(entropy)?, &self.bound(place));
+        let nonce = random::<NONCE_BYTES>(entropy)?;
+        let aad = &self.bound(place);
         let sealed = self.cipher().encrypt(&nonce.into(), Payload { msg, aad });
         Ok([&nonce[..], &sealed.expect("far below the cipher's bound")].concat())
     }

@@ -206,7 +206,8 @@ impl Issuers {
 
 /// What a task is called with, which must be this one.
 pub fn client_config(caller: &Svid, issuers: &Issuers, called: TaskId) -> Arc<ClientConfig> {
-    let (issuers, cluster) = (issuers.clone(), caller.workload.cluster);
+    let issuers = issuers.clone();
+    let cluster = caller.workload.cluster;
     let builder = verifying_servers(Box::new(move |leaf, intermediates, now| {
         match issuers.verify(leaf, intermediates, now) {
             Ok(found) if (found.cluster, found.task()) == (cluster, Some(called)) => Ok(()),

@@ -53,7 +53,8 @@ pub(crate) struct Look {
 
 /// Shows `look` each new state with the one that it saw before, until it is to stop. The first one is compared with the empty state.
 pub(crate) async fn follow(replica: &Replica, stop: &CancellationToken, look: impl Fn(&State, &State)) {
-    let (mut applied, mut seen) = (replica.applied(), State::default());
+    let mut applied = replica.applied();
+    let mut seen = State::default();
     loop {
         let state = replica.state();
         look(&state, &seen);

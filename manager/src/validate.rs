@@ -121,7 +121,8 @@ struct Check(Vec<Mistake>);
 impl Check {
     fn add(&mut self, field: &str, what: impl Into<String>, hint: &'static str) {
         if self.0.len() < MISTAKES {
-            let (field, what) = (field.to_owned(), what.into());
+            let field = field.to_owned();
+            let what = what.into();
             self.0.push(Mistake { field, what, hint });
         }
     }
@@ -331,9 +332,11 @@ impl Check {
             self.once(paths.insert(&config.path), &field, &config.path);
             self.owner(&field, config.owner);
         }
-        let (mut names, mut tls_ports) = (BTreeSet::new(), BTreeSet::new());
+        let mut names = BTreeSet::new();
+        let mut tls_ports = BTreeSet::new();
         for (field, secret) in secrets {
-            let (name, port) = (&secret.name, secret.tls_port);
+            let name = &secret.name;
+            let port = secret.tls_port;
             if !is_word(name, limits::LABEL_CHARS) || name == "." || name == ".." {
                 let what = format!("{} is not a file name for a secret", quoted(name));
                 self.add(&field, what, "use letters, digits, '.', '_' and '-'");

@@ -53,7 +53,8 @@ impl Head {
     /// # Errors
     /// [`Broken`]; the head stays where it was.
     pub fn follow(&mut self, record: &AuditRecord) -> Result<(), Broken> {
-        let (expected, found) = (self.sequence.saturating_add(1), record.sequence);
+        let expected = self.sequence.saturating_add(1);
+        let found = record.sequence;
         if found != expected {
             return Err(Broken::Order { expected, found });
         }

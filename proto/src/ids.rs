@@ -186,7 +186,8 @@ impl fmt::Debug for KeyId {
 impl TryFrom<&[u8]> for KeyId {
     type Error = ParseIdError;
     fn try_from(bytes: &[u8]) -> Result<Self, ParseIdError> {
-        let (kind, got) = ("key", bytes.len());
+        let kind = "key";
+        let got = bytes.len();
         let array = bytes.try_into().map_err(|_| ParseIdError::Length { kind, got });
         array.map(Self)
     }

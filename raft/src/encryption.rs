@@ -244,7 +244,8 @@ impl Sealing {
 
     /// What a frame's tag vouches for beside its content: fixed fields in a fixed order, so no two places read the same.
     fn bound(&self, part: Part, stands: &[u8]) -> Vec<u8> {
-        let (epoch, member) = (self.cluster_epoch.to_le_bytes(), self.member.to_le_bytes());
+        let epoch = self.cluster_epoch.to_le_bytes();
+        let member = self.member.to_le_bytes();
         [&self.store[..], &epoch, &member, &[part as u8], stands].concat()
     }
 }

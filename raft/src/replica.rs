@@ -214,7 +214,8 @@ impl Replica {
         if let Some(purged) = log.now().purged.filter(|purged| machine.last < Some(*purged)) {
             return Err(StartError::NoSnapshot { purged: purged.index });
         }
-        let (view, keeper) = (machine.view.clone(), machine.keeper.clone());
+        let view = machine.view.clone();
+        let keeper = machine.keeper.clone();
         let raft = Raft::new(member, config, parts.network, log.clone(), machine).await;
         let leadership = Sender::new(Leadership::default());
         let replica = Self(Arc::new(Inner {

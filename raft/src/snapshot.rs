@@ -90,7 +90,8 @@ impl Store {
             Ok((meta, state)) => Ok(Some((meta, state, reader.end))),
             Err(LoadError::Io(error)) => Err(error),
             Err(what) => {
-                let (file, offset) = (path.display(), reader.offset);
+                let file = path.display();
+                let offset = reader.offset;
                 let why = format!("the snapshot is damaged: {file} at byte {offset}: {what}");
                 Err(io::Error::new(io::ErrorKind::InvalidData, why))
             }

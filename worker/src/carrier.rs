@@ -134,7 +134,8 @@ async fn attend(
 }
 
 fn membership(member: &Member) -> Membership {
-    let (subject, config) = (member.keep.identity.subject(), &member.node.config);
+    let subject = member.keep.identity.subject();
+    let config = &member.node.config;
     Membership {
         cluster_id: subject.cluster.to_wire(),
         node_id: subject.node.to_wire(),

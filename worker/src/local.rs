@@ -104,7 +104,8 @@ fn unsupported(message: &str, hint: &str) -> Status {
 }
 
 fn ending() -> Status {
-    let (message, hint) = ("this worker is ending", "try again when it has started anew");
+    let message = "this worker is ending";
+    let hint = "try again when it has started anew";
     refuse(Code::NotReady, tonic::Code::Unavailable, message, hint)
 }
 
@@ -174,7 +175,8 @@ fn status(standing: &Standing) -> wire::LocalStatus {
         ),
         Standing::Joining(detail) => outside(wire::Phase::Joining, detail),
         Standing::Member(member) => {
-            let (identity, connected) = (&member.keep.identity, member.connected.borrow());
+            let identity = &member.keep.identity;
+            let connected = member.connected.borrow();
             let subject = identity.subject();
             wire::LocalStatus {
                 phase: wire::Phase::Member.into(),

@@ -36,7 +36,8 @@ pub(crate) async fn read<F: Future<Output = bool>>(
     asked: &LogRequest,
     mut send: impl FnMut(Vec<LogLine>) -> F,
 ) -> Result<(), LogError> {
-    let (mut reader, mut waiting) = (LogReader::default(), VecDeque::new());
+    let mut reader = LogReader::default();
+    let mut waiting = VecDeque::new();
     // Whether all was read that was there: before that nobody knows which lines are the newest.
     let mut is_current = false;
     loop {

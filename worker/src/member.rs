@@ -104,7 +104,8 @@ pub(crate) async fn run(
 
 /// Starts all parts. Each is needed: where one ends, the program does.
 fn start(member: &Arc<Member>, events: mpsc::Receiver<Event>) -> anyhow::Result<JoinSet<anyhow::Result<()>>> {
-    let (node, clock) = (&member.node, member.node.clock.clone());
+    let node = &member.node;
+    let clock = member.node.clock.clone();
     let records = Records::open(&node.config.records()).context(DISK)?;
     let blobs = BlobStore::open(&node.config.data.join("images"), IMAGE_BYTES).context(DISK)?;
     let fetch = ManagerFetch::new(member.connected.subscribe());
@@ -194,7 +195,8 @@ async fn withdraw(member: &Member) -> Result<(), Status> {
 
 /// Refuses where tasks run on this node.
 async fn is_idle(member: &Member) -> Result<(), Status> {
-    let (name, hint) = (&member.keep.name, "see this worker's log");
+    let name = &member.keep.name;
+    let hint = "see this worker's log";
     let tasks = member.node.runtime.tasks().await;
     let tasks =
         tasks.map_err(|error| refuse(Code::Internal, tonic::Code::Internal, error.to_string(), hint))?;

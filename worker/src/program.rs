@@ -180,7 +180,8 @@ async fn uninitialised(
             keep = &mut by_itself => return Ok((keep?, None)),
         };
         let Command::Join { request, steps } = command else {
-            let (message, hint) = ("this worker is in no cluster", "there is nothing to leave");
+            let message = "this worker is in no cluster";
+            let hint = "there is nothing to leave";
             command.refuse(Code::NotMember, message, hint).await;
             continue;
         };

@@ -74,7 +74,8 @@ async fn until_due(member: &Member) {
     // Spreads renewals; without randomness they merely come at the same time.
     let jitter = random(&*member.node.entropy).map_or(0, u64::from_le_bytes);
     let identity = &member.keep.identity;
-    let (mut told, mut changed) = (member.told.subscribe(), identity.changed());
+    let mut told = member.told.subscribe();
+    let mut changed = identity.changed();
     loop {
         let current = identity.current();
         let certificate = &current.certificate;
@@ -131,7 +132,8 @@ async fn come_back_when_alone(member: &Member) {
 
 /// Asks every manager to take this node back. Whether one decided: it is back, or one of them said no.
 async fn by_key(member: &Member, acquaintance: &Acquaintance) -> bool {
-    let (keep, entropy) = (&member.keep, &*member.node.entropy);
+    let keep = &member.keep;
+    let entropy = &*member.node.entropy;
     let mut is_decided = false;
     let _turn = keep.turn.lock().await;
     let current = keep.identity.current();

@@ -44,7 +44,8 @@ fn printed(command: &Command, output: io::Result<Output>) -> anyhow::Result<Stri
     };
     let output = output.with_context(|| format!("`{name}` could not be run{install}"))?;
     let arguments: Vec<_> = command.get_args().map(|it| it.to_string_lossy()).collect();
-    let (line, said) = (arguments.join(" "), String::from_utf8_lossy(&output.stderr));
+    let line = arguments.join(" ");
+    let said = String::from_utf8_lossy(&output.stderr);
     anyhow::ensure!(output.status.success(), "`{name} {line}` failed: {}", said.trim());
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -130,7 +130,8 @@ pub(super) async fn leads(ground: &mut Ground, who: Who) -> Played {
     /// The leader of before may commit something in between.
     const ATTEMPTS: usize = 3;
     control(ground).await?;
-    let (speaker, members) = (&who(ground)?, ground.status().await?.members);
+    let speaker = &who(ground)?;
+    let members = ground.status().await?.members;
     for _ in 0..ATTEMPTS {
         let term = match newest_term(speaker, &members).await {
             Ok(term) => term,

@@ -31,7 +31,8 @@ const MOMENT: Duration = Duration::from_millis(1);
 
 /// Opens more connections than a manager has descriptors, and says nothing on them.
 pub(super) async fn idle_connections(ground: &mut Ground) -> Played {
-    let (address, pid) = (ground.address(), ground.lab.managers[0].pid()?);
+    let address = ground.address();
+    let pid = ground.lab.managers[0].pid()?;
     let before = descriptors::limit_of(pid)?;
     descriptors::limit(pid, DESCRIPTORS)?;
     let open = futures::stream::iter(0..DESCRIPTORS).map(|_| handshake(address, None));

@@ -106,7 +106,8 @@ impl Live {
 
 impl Compose {
     pub(super) fn run(self) -> anyhow::Result<Verdict> {
-        let (file, project) = (self.file, self.project);
+        let file = self.file;
+        let project = self.project;
         let mut line = format!("compose --file {}", file.display());
         line.extend(project.iter().map(|name| format!(" --project {name}")));
         self.drawn
@@ -129,7 +130,8 @@ impl Drawn {
 impl Run {
     /// Does what the scenario says.
     pub(super) fn run(self) -> anyhow::Result<Verdict> {
-        let (path, folders) = (self.scenario.display().to_string(), &self.places.folders);
+        let path = self.scenario.display().to_string();
+        let folders = &self.places.folders;
         let mut replay = format!("bulkhead-chaos run {path}");
         let scenario = Scenario::read(&self.scenario)?;
         let ground = match (self.target, self.compose, self.project) {

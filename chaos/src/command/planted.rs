@@ -110,7 +110,8 @@ impl Planted {
                 Finder::Tests => (fails(&mut tests(), Some(*bug), 101)?, TESTS.to_owned()),
             };
             missed += usize::from(!found);
-            let (name, verdict) = (format!("{bug:?}"), if found { "found" } else { "NOT FOUND" });
+            let name = format!("{bug:?}");
+            let verdict = if found { "found" } else { "NOT FOUND" };
             writeln!(out, "{name:<28} {verdict} by {by}")?;
             if let Some(plan) = shown {
                 plant(Some(*bug));
@@ -120,7 +121,8 @@ impl Planted {
         }
         taken.sort_unstable();
         if let (Some(median), Some(most)) = (taken.get(taken.len() / 2), taken.last()) {
-            let (found, all) = (bugs.len() - missed, bugs.len());
+            let found = bugs.len() - missed;
+            let all = bugs.len();
             writeln!(
                 out,
                 "{found} of {all} found; seeds it took: median {median}, most {most}"

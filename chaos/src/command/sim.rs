@@ -130,7 +130,8 @@ impl Sim {
         let end = self.from.saturating_add(self.seeds);
         let start = now();
         let (mut counts, mut done, mut elapsed_us) = (Counts::default(), 0_u64, 0_u64);
-        let (mut all_broken, mut failed) = (Vec::new(), 0);
+        let mut all_broken = Vec::new();
+        let mut failed = 0;
         let run = |seed| self.plan(level, seed).run();
         sweep(self.from..end, jobs(self.jobs), run, |report| {
             counts.add(&report.counts);

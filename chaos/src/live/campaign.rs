@@ -126,7 +126,8 @@ impl Campaign {
         must_be_lab(&mut cluster.client()?).await?;
         must_be_there(&self.scenario.strikes, &cluster.names(0..cluster.nodes.len()))?;
         stop.up.set(true);
-        let (record, mut made) = (Arc::new(Record::begin(&cluster.nodes)), Made::new());
+        let record = Arc::new(Record::begin(&cluster.nodes));
+        let mut made = Made::new();
         let ran = self.play(&mut cluster, &record, journal, stop, &mut made).await;
         if !self.ground.is_temporary() {
             let secret = |name: &String| (Kind::Secret, name.clone());
@@ -220,8 +221,11 @@ async fn must_be_lab(managers: &mut Managers) -> anyhow::Result<()> {
 
 /// Waits until all is as it should be once every fault is taken back, and notes in the history what is not in time.
 async fn settle(driver: &mut Driver<'_>, scenario: &Scenario, record: &Record) -> anyhow::Result<()> {
-    let (start, healed, history) = (Instant::now(), record.now_us(), &record.history);
-    let (mut managers, names) = (driver.cluster.client()?, scenario.service_names());
+    let start = Instant::now();
+    let healed = record.now_us();
+    let history = &record.history;
+    let mut managers = driver.cluster.client()?;
+    let names = scenario.service_names();
     let first_write = || {
         let did = history.did();
         let after = did.acks.iter().filter(|ack| ack.sent_us >= healed);

@@ -46,7 +46,8 @@ struct Container {
 impl Container {
     /// Reads what `docker inspect` says; `None` for the command line and other containers that are no nodes.
     fn parse(inspected: &Value) -> Option<Self> {
-        let (config, state) = (&inspected["Config"], &inspected["State"]);
+        let config = &inspected["Config"];
+        let state = &inspected["State"];
         let command: Vec<&str> = config["Cmd"]
             .as_array()?
             .iter()

@@ -472,12 +472,14 @@ impl<'a> Driver<'a> {
     async fn detours(&self, one: &mut Active, layout: Layout, harm: Harm) -> anyhow::Result<Cut> {
         let own = self.cluster.own_address();
         let own = own.context("this program has no address in the nodes' network")?;
-        let (to, mut cut) = (layout.target, Cut::default());
+        let to = layout.target;
+        let mut cut = Cut::default();
         anyhow::ensure!(to < layout.managers, "only connections to managers can be harmed");
         let address = (self.cluster.nodes[to].address, PORT).into();
         for from in (0..layout.nodes).filter(|from| *from != to) {
             let listener = TcpListener::bind((own, 0)).await?;
-            let (through, seed) = (listener.local_addr()?, self.client.dice.below(usize::MAX) as u64);
+            let through = listener.local_addr()?;
+            let seed = self.client.dice.below(usize::MAX) as u64;
             one.tasks.spawn(proxy::serve(listener, address, harm, seed));
             cut.detours.push(Detour { from, to, through });
         }
@@ -501,7 +503,9 @@ impl<'a> Driver<'a> {
 
     /// Ends a fault that was done whole.
     async fn end(&mut self, mut one: Active) -> anyhow::Result<()> {
-        let (number, does, nodes) = (one.number, one.fault.does, one.nodes.clone());
+        let number = one.number;
+        let does = one.fault.does;
+        let nodes = one.nodes.clone();
         for &at in &nodes {
             match does {
                 Does::FillsDisk => self.cluster.fill(at, false)?,

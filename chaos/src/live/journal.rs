@@ -290,7 +290,8 @@ pub(crate) fn clean_up(folder: &Path, out: &mut impl io::Write) -> anyhow::Resul
 
 /// Who wrote a journal, and what is left of it. A last line that was cut off says nothing: what it was about was not done.
 fn left(text: &str) -> (Option<(u32, u64)>, Vec<Undo>) {
-    let (mut driver, mut open) = (None, BTreeMap::new());
+    let mut driver = None;
+    let mut open = BTreeMap::new();
     for line in text.lines().filter_map(|line| serde_json::from_str(line).ok()) {
         match line {
             Line::Driver { pid, started } => driver = Some((pid, started)),

@@ -126,7 +126,8 @@ impl Run {
         }
         self.broken.extend([self.ended(), self.restarted()].concat());
 
-        let (no_tasks, no_refusal) = (self.seen.runs.is_empty(), did.counts[Tried::Refused] == 0);
+        let no_tasks = self.seen.runs.is_empty();
+        let no_refusal = did.counts[Tried::Refused] == 0;
         let struck_nobody = self.struck().all(|it| it.nodes.is_empty());
         let rotated = self.struck().any(|it| matches!(it.fault.does, Does::RotatesRoot));
         self.untested_if(judged.checked == 0, &[Rule::Linearizable, Rule::FreshReads]);
@@ -176,7 +177,8 @@ impl Run {
             let What::Ends { node, how } = &event.what else {
                 continue;
             };
-            let (name, at_us) = (&self.nodes[*node].name, event.at_us);
+            let name = &self.nodes[*node].name;
+            let at_us = event.at_us;
             let cannot_write = self.done.iter().any(|it| {
                 matches!(it.fault.does, Does::FillsDisk | Does::TakesDescriptors)
                     && it.nodes.contains(name)

@@ -148,7 +148,9 @@ pub(super) fn script(links: &Links, node: usize, addresses: &[Ipv4Addr]) -> Stri
     let others: BTreeSet<usize> = (0..addresses.len()).filter(|it| *it != node).collect();
     let drops = links.values().flat_map(|cut| &cut.drops);
     let unheard: BTreeSet<usize> = drops.filter(|(_, to)| *to == node).map(|it| it.0).collect();
-    let (mut input, mut turns, mut stale) = (String::new(), String::new(), String::new());
+    let mut input = String::new();
+    let mut turns = String::new();
+    let mut stale = String::new();
     if !unheard.is_empty() {
         input += &from(&unheard, "drop");
     }

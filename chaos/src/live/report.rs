@@ -166,7 +166,8 @@ impl Document<'_> {
 
     /// The paragraphs of `report.md`.
     fn page(&self) -> Vec<String> {
-        let (head, counts) = (&self.head, &self.operations);
+        let head = &self.head;
+        let counts = &self.operations;
         let managers = self.topology.iter().filter(|node| node.manager).count();
         let mut page = vec![
             format!("# {}: {}: {}", head.level, self.name, head.verdict.says()),
@@ -194,7 +195,9 @@ impl Document<'_> {
             markdown::covered(&self.coverage),
         ];
         page.extend(self.captured.map(|it| {
-            let (frames, mib, missed) = (it.frames, it.bytes >> 20, it.missed);
+            let frames = it.frames;
+            let mib = it.bytes >> 20;
+            let missed = it.missed;
             format!("Between the nodes {frames} frames of {mib} MiB were looked at for secrets, and {missed} passed too fast.")
         }));
         let gaps = self.gaps.iter().map(|it| {
@@ -218,7 +221,9 @@ impl Document<'_> {
                 None => (it.whom(), it.undo),
             };
             let (of, gap) = (of.replace('|', "\\|"), it.gap_us.map_or("-".into(), millis));
-            let (number, from, to) = (it.number, millis(it.start_us), millis(it.end_us));
+            let number = it.number;
+            let from = millis(it.start_us);
+            let to = millis(it.end_us);
             format!("{number} | {} | {of} | {from} | {to} | {undo} | {gap}", it.fault)
         });
         page.extend([
@@ -286,7 +291,8 @@ fn slope(samples: &[Sample]) -> Option<f64> {
     let hours = |it: &Sample| it.at_us as f64 / 3.6e9;
     let kib = |it: &Sample| it.resident_kib as f64;
     let mean = |of: &dyn Fn(&Sample) -> f64| rest.iter().map(of).sum::<f64>() / rest.len() as f64;
-    let (mean_hours, mean_kib) = (mean(&hours), mean(&kib));
+    let mean_hours = mean(&hours);
+    let mean_kib = mean(&kib);
     let covariance = mean(&|it| (hours(it) - mean_hours) * (kib(it) - mean_kib));
     let variance = mean(&|it| (hours(it) - mean_hours).powi(2));
     (variance > 0.0).then_some(covariance / variance)
@@ -295,7 +301,8 @@ fn slope(samples: &[Sample]) -> Option<f64> {
 /// A lane for each node, and one that shows which root signs.
 fn timeline(run: &Run) -> Timeline {
     let mut lanes: Vec<Lane> = run.nodes.iter().map(|node| Lane::named(&node.name)).collect();
-    let (mut root, mut lines) = (Lane::named("root"), Vec::new());
+    let mut root = Lane::named("root");
+    let mut lines = Vec::new();
     let plain = |node: usize| if run.nodes[node].manager { RUNS } else { TASKS };
     for &Event { at_us, ref what } in &run.seen.events {
         match *what {

@@ -309,7 +309,8 @@ impl Scenario {
         let scenario = Self::parse(&std::fs::read_to_string(path).with_context(unreadable)?, path)?;
         let missing = |it: &Service| match &it.image {
             Image::Archive(image) | Image::Program(image) if !image.exists() => {
-                let (name, image) = (&it.name, image.display());
+                let name = &it.name;
+                let image = image.display();
                 Some(format!("services: the image of {name}: no {image}"))
             }
             _ => None,

@@ -51,7 +51,8 @@ pub(super) async fn manager(at: usize, mut managers: Managers, record: Arc<Recor
 
 /// Keeps what a manager says; its term, if it says that it leads.
 fn note(status: &ClusterStatus, at: usize, record: &Record) -> Option<u64> {
-    let (mut seen, at_us) = (record.seen(), record.now_us());
+    let mut seen = record.seen();
+    let at_us = record.now_us();
     seen.answered_us = at_us;
     if status.leader_member != 0 {
         let leaders = seen.leaders.entry(status.term).or_default();

@@ -128,8 +128,10 @@ fn spec(service: &Service, image_name: String, first_worker: Option<NodeId>) -> 
 
 /// Waits until all tasks of the scenario run.
 pub(super) async fn until_running(cluster: &Cluster, scenario: &Scenario, stop: &Stop) -> anyhow::Result<()> {
-    let (names, wanted) = (scenario.service_names(), scenario.replicas());
-    let (mut control, end) = (cluster.control()?, Instant::now() + PREPARES);
+    let names = scenario.service_names();
+    let wanted = scenario.replicas();
+    let mut control = cluster.control()?;
+    let end = Instant::now() + PREPARES;
     loop {
         let tasks = tasks_of(&mut control, &names).await.unwrap_or_default();
         let running = tasks.iter().filter(|it| runs(it)).count();
@@ -189,7 +191,8 @@ pub(super) fn clients(
 
 /// The names of all secrets in the cluster.
 pub(super) async fn secrets(cluster: &Cluster) -> anyhow::Result<BTreeSet<String>> {
-    let (mut control, mut request) = (cluster.control()?, ListRequest::of(Kind::Secret));
+    let mut control = cluster.control()?;
+    let mut request = ListRequest::of(Kind::Secret);
     let mut secrets = BTreeSet::new();
     loop {
         let page = timeout(LISTS, control.list_objects(request.clone()))
@@ -209,7 +212,8 @@ pub(super) async fn tidy(cluster: &Cluster, mut made: Made) -> anyhow::Result<()
     let mut control = cluster.control()?;
     made.sort_by_key(|(kind, _)| *kind != Kind::Service);
     for (kind, name) in made {
-        let (request, end) = (removal(kind, &name)?, Instant::now() + PREPARES);
+        let request = removal(kind, &name)?;
+        let end = Instant::now() + PREPARES;
         while let Err(error) = control.remove_object(request.clone()).await
             && error.code() != tonic::Code::NotFound
         {

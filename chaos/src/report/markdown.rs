@@ -8,11 +8,15 @@ const EVIDENCE: usize = 20;
 
 /// The paragraphs of a simulation's page.
 pub(super) fn page(document: &Document) -> Vec<String> {
-    let (head, seeds) = (&document.head, &document.seeds);
-    let (counts, shown) = (&document.counts, &document.shown);
+    let head = &document.head;
+    let seeds = &document.seeds;
+    let counts = &document.counts;
+    let shown = &document.shown;
     let faults = shown.faults.iter().map(|span| {
         let member = span.member.map_or("-".to_owned(), |member| format!("m{member}"));
-        let (from, to, end) = (millis(span.start_us), millis(span.end_us), span.undone_by);
+        let from = millis(span.start_us);
+        let to = millis(span.end_us);
+        let end = span.undone_by;
         format!(
             "{} | {:?} | {member} | {from} | {to} | {end}",
             span.number, span.fault

@@ -162,7 +162,9 @@ pub(crate) struct Program {
 impl Program {
     /// The program in a sentence.
     pub(crate) fn says(&self) -> String {
-        let (version, commit, sha256) = (self.version, self.commit, &self.sha256);
+        let version = self.version;
+        let commit = self.commit;
+        let sha256 = &self.sha256;
         format!("Program: version {version}, commit {commit}, SHA-256 {sha256}.")
     }
 }

@@ -41,7 +41,9 @@ impl Picture {
 
     /// A filled box; one without width is drawn one pixel wide.
     pub(crate) fn fill(&mut self, (x, y): (u32, u32), (width, height): (u32, u32), colour: Colour) {
-        let (width, height, hex) = (width.max(1), height.max(1), HEXLOWER.encode(&colour));
+        let width = width.max(1);
+        let height = height.max(1);
+        let hex = HEXLOWER.encode(&colour);
         self.elements +=
             &format!("<rect x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{height}\" fill=\"#{hex}\"/>\n");
         let area = Rectangle::new(point(x, y), Size::new(width, height));
@@ -55,7 +57,8 @@ impl Picture {
             .replace('&', "&amp;")
             .replace('<', "&lt;")
             .replace('>', "&gt;");
-        let (baseline, hex) = (y + LETTER.1 - 3, HEXLOWER.encode(&colour));
+        let baseline = y + LETTER.1 - 3;
+        let hex = HEXLOWER.encode(&colour);
         self.elements += &format!("<text x=\"{x}\" y=\"{baseline}\" fill=\"#{hex}\">{escaped}</text>\n");
         let style = MonoTextStyle::new(&FONT_7X13, rgb(colour));
         let Ok(_) = Text::with_baseline(&words, point(x, y), style, Baseline::Top).draw(self);

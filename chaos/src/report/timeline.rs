@@ -139,7 +139,8 @@ impl Timeline {
         }
         let seconds = self.length_us / 1_000_000;
         for second in (0..=seconds).filter(|second| second % (1 + seconds / 12) == 0) {
-            let (at_us, label) = (second * 1_000_000, format!("{second} s"));
+            let at_us = second * 1_000_000;
+            let label = format!("{second} s");
             picture.fill((x(at_us), TOP), (1, count * LANE), GRID);
             picture.words((beside(at_us, &label), TOP - LETTER.1 - 2), &label, INK);
         }

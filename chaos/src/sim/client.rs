@@ -113,9 +113,11 @@ impl Client {
     /// Creates an object of its own, and says whether that was acknowledged.
     pub(super) async fn write(&mut self, at: &Program) -> bool {
         self.written += 1;
-        let (id, record) = (id(self.number, self.written), &self.cluster.record);
+        let id = id(self.number, self.written);
+        let record = &self.cluster.record;
         let object = secret(id, 0);
-        let (name, sent_us) = (object.name.clone(), record.history.sends(&object.name));
+        let name = object.name.clone();
+        let sent_us = record.history.sends(&object.name);
         let bytes = transaction(id, Vec::new(), create(object));
         let mut asked = propose(at, bytes.clone()).await;
         // As a client whose answer was lost: the same request again, which must not count twice.
@@ -145,17 +147,20 @@ impl Client {
     /// Replaces a register on the condition that nobody did since.
     async fn swap(&mut self, at: &Program) {
         self.written += 1;
-        let (number, request) = (self.dice.below(REGISTERS), id(self.number, self.written));
+        let number = self.dice.below(REGISTERS);
+        let request = id(self.number, self.written);
         // No other write has this value.
         let value = u32::try_from(self.number * 1_000_000 + self.written).unwrap_or(u32::MAX);
-        let (state, object) = (at.replica.state(), secret(register(number), value));
+        let state = at.replica.state();
+        let object = secret(register(number), value);
         let seen = state.secret(SecretId::from_bytes(register(number)));
         let bytes = match seen {
             None => transaction(request, Vec::new(), create(object)),
             Some(seen) => transaction(request, vec![unchanged(seen)], replace(object)),
         };
         let (from, to) = (seen.map(|it| it.size.into()), value.into());
-        let (history, action) = (&self.cluster.record.history, Action::Swap { from, to });
+        let history = &self.cluster.record.history;
+        let action = Action::Swap { from, to };
         let called = history.now_us();
         let operation = history.did().contended.called(number, called, action);
         let answer = match propose(at, bytes).await {
@@ -169,12 +174,14 @@ impl Client {
             Err(ProposeError::Unknown | ProposeError::Stopped) => Some((Told::Unknown, None)),
             Err(_) => None,
         };
-        let (returned, mut did) = (history.now_us(), history.did());
+        let returned = history.now_us();
+        let mut did = history.did();
         did.contended.returned(number, operation, returned, answer);
     }
 
     async fn read(&self, at: Arc<Program>) {
-        let (record, history) = (&self.cluster.record, &self.cluster.record.history);
+        let record = &self.cluster.record;
+        let history = &self.cluster.record.history;
         let (newest, called) = (history.did().newest, history.now_us());
         let Some(Ok(index)) = ask(&at, at.replica.read_index()).await else {
             return;
@@ -199,7 +206,8 @@ impl Client {
                 format!("a read at m{member} with index {index} missed the write acknowledged at {newest}");
             record.violation(Rule::FreshReads, why);
         }
-        let (times, mut did) = ((called, history.now_us()), history.did());
+        let times = (called, history.now_us());
+        let mut did = history.did();
         for number in 0..REGISTERS {
             let value = value_of(&state, register(number));
             did.contended.looked(number, times, value, state.index());

@@ -186,7 +186,8 @@ impl Cluster {
     /// Starts a machine's program on what its disk holds. An id that no machine has gets a new one.
     async fn boot(self: &Arc<Self>, id: u64) {
         self.machines().entry(id).or_default().lives += 1;
-        let (machine, plan) = (self.machines()[&id].clone(), &self.record.plan);
+        let machine = self.machines()[&id].clone();
+        let plan = &self.record.plan;
         let life = Life {
             member: id,
             number: machine.lives,
@@ -197,7 +198,9 @@ impl Cluster {
             epoch: EPOCH,
             member: id,
         };
-        let (cluster, witness, gate) = (self.clone(), Witness::default(), Gate::default());
+        let cluster = self.clone();
+        let witness = Witness::default();
+        let gate = Gate::default();
         let parts = Parts {
             store: Store {
                 fs: Arc::new(machine.disk.mounted()),
@@ -242,8 +245,11 @@ impl Cluster {
 
     /// Holds everything that a replica shows against the rules, and ends the program if its replica stops by itself.
     async fn observe(self: Arc<Self>, program: Arc<Program>) {
-        let (id, replica, record) = (program.life.member, &program.replica, &self.record);
-        let (mut seen, mut stopped) = (Seen::default(), pin!(replica.stopped()));
+        let id = program.life.member;
+        let replica = &program.replica;
+        let record = &self.record;
+        let mut seen = Seen::default();
+        let mut stopped = pin!(replica.stopped());
         let fatal = loop {
             // A leader that was deposed meanwhile need not know what its successor acknowledged.
             if let Some(term) = record.look(replica, id, &mut seen)
@@ -318,7 +324,8 @@ impl Cluster {
 
     /// Whether the leader knows that exactly the machines of now vote.
     fn all_vote(&self, leader: &Replica) -> bool {
-        let (members, wanted) = (leader.members(), self.ids());
+        let members = leader.members();
+        let wanted = self.ids();
         let caught_up = |id: &u64| members.matched.get(id).is_some_and(Option::is_some);
         members.voters.iter().eq(&wanted)
             && members.learners.is_empty()
@@ -333,7 +340,8 @@ impl Cluster {
             let Some(leader) = self.leader().filter(|it| !self.all_vote(&it.replica)) else {
                 continue;
             };
-            let (known, wanted) = (leader.replica.members(), BTreeSet::from_iter(self.ids()));
+            let known = leader.replica.members();
+            let wanted = BTreeSet::from_iter(self.ids());
             if known.voters.len() < wanted.len() {
                 let why = format!("only {:?} vote while {wanted:?} are to", known.voters);
                 self.record.violation(Rule::VotersStay, why);
@@ -352,7 +360,8 @@ impl Cluster {
             .programs()
             .into_iter()
             .map(|it| (it.life.member, it.replica.clone()));
-        let (replicas, late) = (Vec::from_iter(replicas), Instant::now() + super::AGREE);
+        let replicas = Vec::from_iter(replicas);
+        let late = Instant::now() + super::AGREE;
         while let Err(why) = self.record.agree(&replicas, replicas.len()) {
             if Instant::now() > late {
                 return self.record.violation(Rule::Converges, why);

@@ -197,7 +197,8 @@ pub(crate) struct Strike {
 impl Strike {
     /// The next strike of a run, unless it is left out; `managers` are those whose programs can be hit.
     pub(crate) fn draw(record: &Record, leader: Option<u64>, managers: &[u64]) -> Option<Strike> {
-        let (plan, number) = (&record.plan, record.next_strike());
+        let plan = &record.plan;
+        let number = record.next_strike();
         if plan.without.contains(&number) {
             return None;
         }

@@ -70,7 +70,9 @@ pub(crate) fn run(snapshot_every: u64, enough: impl Fn(Duration, usize) -> bool)
 }
 
 async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) -> Course {
-    let (record, stop, start) = (&cluster.record, Arc::new(AtomicBool::new(false)), Instant::now());
+    let record = &cluster.record;
+    let stop = Arc::new(AtomicBool::new(false));
+    let start = Instant::now();
     let clients = (1..=CLIENTS).map(|number| write(number, cluster.clone(), stop.clone()));
     let mut clients = JoinSet::from_iter(clients);
     let mut snapshots = BTreeSet::new();
@@ -82,7 +84,8 @@ async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) 
         }
     }
     stop.store(true, Ordering::Relaxed);
-    let (took, mut writers) = (start.elapsed(), Vec::new());
+    let took = start.elapsed();
+    let mut writers = Vec::new();
     while let Some(ended) = clients.join_next().await {
         match ended {
             Ok(writer) => writers.push(writer),
@@ -94,9 +97,11 @@ async fn flood(cluster: Arc<Cluster>, enough: impl Fn(Duration, usize) -> bool) 
     }
     cluster.agree().await;
     for program in cluster.programs() {
-        let (member, state) = (program.life.member, program.replica.state());
+        let member = program.life.member;
+        let state = program.replica.state();
         for writer in &writers {
-            let (number, acknowledged) = (writer.number, writer.acknowledged);
+            let number = writer.number;
+            let acknowledged = writer.acknowledged;
             // What was acknowledged last is there, or what was sent after it.
             let there = value_of(&state, id(number, 0)).unwrap_or(0);
             if !(u64::from(acknowledged)..=u64::from(writer.sent)).contains(&there) {

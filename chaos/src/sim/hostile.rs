@@ -106,7 +106,8 @@ impl Liar {
     pub(super) async fn run(self, cluster: Arc<Cluster>) {
         loop {
             sleep(self.dice.micros(1_000, 40_000)).await;
-            let (from, to) = (self.member, self.anybody());
+            let from = self.member;
+            let to = self.anybody();
             let Some(me) = cluster.program(from).map(|it| it.life).filter(|_| to != from) else {
                 continue;
             };

@@ -167,11 +167,13 @@ impl Plan {
 
     /// The log of a program with this seed. A flush takes from 50 µs to the slowest time, and waits while `stall` is closed.
     pub(crate) fn log(&self, seed: u64, stall: Gate) -> Options {
-        let (dice, slowest) = (Dice::new(seed, 4), self.flush_micros);
+        let dice = Dice::new(seed, 4);
+        let slowest = self.flush_micros;
         Options {
             segment_bytes: self.segment_bytes,
             flushing: Flushing::Delayed(Arc::new(move || {
-                let (delay, stall) = (sleep(dice.micros(50, slowest)), stall.clone());
+                let delay = sleep(dice.micros(50, slowest));
+                let stall = stall.clone();
                 Box::pin(stall.hold(delay))
             })),
             ..Options::default()
@@ -211,7 +213,8 @@ fn alone<T>(plan: Plan, simulation: impl AsyncFnOnce(Arc<Cluster>) -> T) -> T {
 }
 
 async fn simulate(cluster: Arc<Cluster>) -> Report {
-    let (record, plan) = (&cluster.record, &cluster.record.plan);
+    let record = &cluster.record;
+    let plan = &cluster.record.plan;
     if record.violated() {
         return cluster.finish().await;
     }
@@ -227,7 +230,8 @@ async fn simulate(cluster: Arc<Cluster>) -> Report {
     }
     let keeper = tokio::spawn(cluster.clone().keep_members());
     let mut nemesis = Nemesis::new(cluster.clone());
-    let (pauses, over) = (Dice::new(plan.seed, 5), Instant::now() + plan.trouble);
+    let pauses = Dice::new(plan.seed, 5);
+    let over = Instant::now() + plan.trouble;
     while Instant::now() < over && !record.violated() {
         sleep(pauses.micros(50_000, 700_000)).await;
         if plan.faults {

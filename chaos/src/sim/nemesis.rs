@@ -31,7 +31,8 @@ impl Nemesis {
 
     pub(super) async fn strike(&mut self) {
         let cluster = self.cluster.clone();
-        let (record, leader) = (&cluster.record, cluster.leader());
+        let record = &cluster.record;
+        let leader = cluster.leader();
         let running: Vec<u64> = cluster.programs().iter().map(|it| it.life.member).collect();
         let strike = Strike::draw(record, leader.as_ref().map(|it| it.life.member), &running);
         let Some(Strike { fault, whom, dice }) = strike else {

@@ -83,7 +83,8 @@ impl Port {
         if !self.cluster.runs(from) {
             pending::<()>().await;
         }
-        let (from, delay) = (from.member, self.cluster.links().delay(&self.cluster.delays));
+        let from = from.member;
+        let delay = self.cluster.links().delay(&self.cluster.delays);
         self.cluster
             .record
             .trace(|| format!("m{from} to m{to} takes {delay:?}"));
@@ -164,7 +165,8 @@ type Answer = Result<RaftMessage, Status>;
 
 impl Carrier for Port {
     fn call(&self, to: u64, _member: &Member, method: Method, requests: Requests) -> Calling {
-        let (sender, port) = (self.clone(), self.clone());
+        let sender = self.clone();
+        let port = self.clone();
         Box::pin(async move {
             let requests = requests.then(move |request| sender.clone().send(to, method, request));
             let mut requests = requests.boxed().peekable();
@@ -185,7 +187,8 @@ impl Carrier for Port {
     }
 
     fn refused(&self, from: u64, refused: Refused) {
-        let (record, me) = (&self.cluster.record, self.me.member);
+        let record = &self.cluster.record;
+        let me = self.me.member;
         record.note(format_args!("between m{me} and m{from}: {refused}"));
         if refused.blames() && self.liar(from).is_none() {
             record.violation(Rule::HonestAreHeard, refused);

@@ -53,7 +53,8 @@ pub(crate) fn run(shape: Shape, seed: u64) -> Course {
 }
 
 async fn simulate(shape: Shape, cluster: Arc<Cluster>) -> Course {
-    let (history, dice) = (&cluster.record.history, Dice::new(cluster.record.plan.seed, 50));
+    let history = &cluster.record.history;
+    let dice = Dice::new(cluster.record.plan.seed, 50);
     let mut clients = JoinSet::from_iter(cluster.ids().into_iter().map(|id| write(cluster.clone(), id)));
     // Not always at the same point between two signs of life.
     sleep(BEFORE + dice.micros(0, 300_000)).await;

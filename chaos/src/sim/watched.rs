@@ -20,7 +20,8 @@ const GONE: u64 = u64::MAX;
 /// One client that watches. It goes on until its task is aborted.
 pub(super) async fn watch(cluster: Arc<Cluster>, dice: Dice) {
     // The member that it watches at, and the state up to which it was told.
-    let (mut member, mut known) = (None, None::<State>);
+    let mut member = None;
+    let mut known = None::<State>;
     loop {
         // Sometimes it is so slow that what it has not seen is kept no more.
         sleep(dice.micros(1_000, 300_000)).await;
@@ -47,7 +48,8 @@ pub(super) async fn watch(cluster: Arc<Cluster>, dice: Dice) {
 
 /// Checks that the events of a replica lead from an earlier state to its present one, unless it says to list again.
 fn follow(replica: &Replica, before: &State, state: &State, record: &Record) -> Result<(), String> {
-    let (from, to) = (before.index(), state.index());
+    let from = before.index();
+    let to = state.index();
     let Ok(events) = replica.events_since(from) else {
         record.count(Tried::Compacted);
         return Ok(());
@@ -64,7 +66,8 @@ fn follow(replica: &Replica, before: &State, state: &State, record: &Record) -> 
     }
     let changes: Vec<_> = events.iter().filter_map(|event| changed(event)).collect();
     record.told(from, to, &changes);
-    let (mut known, listed) = (versions(before), versions(state));
+    let mut known = versions(before);
+    let listed = versions(state);
     known.extend(changes.into_iter().map(|(_, id, version)| (id, version)));
     known.retain(|_, version| *version != GONE);
     if listed != known {

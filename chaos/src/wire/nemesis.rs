@@ -16,7 +16,8 @@ const STORM: Duration = Duration::from_millis(80);
 
 impl Run<'_> {
     pub(super) fn strike(&mut self) {
-        let (record, machines) = (&self.course.record, &self.course.machines);
+        let record = &self.course.record;
+        let machines = &self.course.machines;
         let leading = |it: &Machine| Some((it.replica()?.leadership().borrow().leading?, it.id));
         let leader = machines
             .iter()

@@ -347,7 +347,8 @@ async fn follow(mut client: Client) {
         let Ok(mut control) = client.managers.control(at) else {
             return;
         };
-        let (operator, endpoint) = (client.managers.operator(), client.managers.endpoint(at));
+        let operator = client.managers.operator();
+        let endpoint = client.managers.endpoint(at);
         // What fails now is tried again.
         let _followed = match timeout(CALL, status(&mut control)).await {
             Ok(Ok(status)) => {
@@ -473,7 +474,8 @@ async fn gap(course: &Course, client: &mut Client) -> Result<(), (Rule, String)>
     }
     let tasks = tasks.iter().filter_map(Listed::of::<Task>);
     let ids = tasks.filter_map(|task| Some(TaskId::try_from(task.id.as_slice()).ok()?.to_string()));
-    let (mut wanted, mut running) = (Vec::from_iter(ids), Vec::new());
+    let mut wanted = Vec::from_iter(ids);
+    let mut running = Vec::new();
     for worker in course.workers() {
         for task in worker.sandbox.running() {
             if !worker.sandbox.has_secret(&task, SECRET, VALUE) {

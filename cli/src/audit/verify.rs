@@ -185,7 +185,9 @@ fn judge(log: &Log, said: &[Said], earlier: Option<Head>) -> Result<Verdict, Ref
 
 /// A head that was kept must be a part of this log.
 fn before(anchor: &Head, head: &Head, earlier: Head, hash: Option<[u8; 32]>) -> Result<(), Refusal> {
-    let (kept, first, last) = (earlier.sequence, anchor.sequence + 1, head.sequence);
+    let kept = earlier.sequence;
+    let first = anchor.sequence + 1;
+    let last = head.sequence;
     if kept < anchor.sequence {
         let why = format!("the head is of record {kept}, and managers keep the records from {first} on");
         let help = "verify against a newer head; print one more often than the log turns over, with 'bulkhead audit --verify -q'";

@@ -241,7 +241,8 @@ fn whole(path: &Path, key: &RecoveryKey) -> Result<Shown, Refusal> {
     let mut file = File::open(path).or_unreadable(path)?;
     let mut opener = Opener::new(key);
     let mut buffer = vec![0; limits::CHUNK_BYTES];
-    let (mut held, mut bytes) = (Held::default(), 0);
+    let mut held = Held::default();
+    let mut bytes = 0;
     while let read @ 1.. = file.read(&mut buffer).or_unreadable(path)? {
         bytes += read as u64;
         for chunk in opener.push(&buffer[..read]).map_err(|e| refused(path, &e))? {

@@ -124,7 +124,8 @@ pub(super) async fn run(verb: CaVerb, app: &mut App<'_>) -> Result<(), Refusal> 
         CaVerb::Status => show(&mut app.connect()?, app).await,
         CaVerb::Cancel => {
             let request_id = text::new_id().to_vec();
-            let (mut connection, request) = (app.connect()?, CancelRotationRequest { request_id });
+            let mut connection = app.connect()?;
+            let request = CancelRotationRequest { request_id };
             let cancelled = connection.change("cluster ca cancel", request, Control::cancel_rotation);
             cancelled.await?;
             show(&mut connection, app).await
@@ -138,7 +139,8 @@ pub(super) async fn run(verb: CaVerb, app: &mut App<'_>) -> Result<(), Refusal> 
                 request_id: text::new_id().to_vec(),
                 external_signer: Some(signer(&to.external_signer, &to.external_signer_ca)?),
             };
-            let (mut connection, place) = (app.connect()?, "cluster ca move-signer");
+            let mut connection = app.connect()?;
+            let place = "cluster ca move-signer";
             let moved = connection.change_within(Patience::SIGNING, place, request, Control::move_signer);
             moved.await?;
             show(&mut connection, app).await

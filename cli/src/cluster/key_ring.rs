@@ -19,7 +19,8 @@ pub(crate) enum KeyRingVerb {
 
 pub(super) async fn run(verb: KeyRingVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     let KeyRingVerb::Rotate(Waiting { detach, patience }) = verb;
-    let (mut connection, place) = (app.connect()?, "cluster key-ring rotate");
+    let mut connection = app.connect()?;
+    let place = "cluster key-ring rotate";
     let request_id = text::new_id().to_vec();
     let request = RotateKeyRingRequest { request_id };
     let begun = connection.change(place, request, Control::rotate_key_ring);

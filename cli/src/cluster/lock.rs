@@ -67,7 +67,8 @@ pub(super) async fn run(verb: UnlockKeyVerb, app: &mut App<'_>) -> Result<(), Re
             }
         }
         UnlockKeyVerb::Rotate => {
-            let (place, request_id) = ("cluster unlock-key rotate", text::new_id().to_vec());
+            let place = "cluster unlock-key rotate";
+            let request_id = text::new_id().to_vec();
             let request = RotateUnlockKeyRequest { request_id };
             connection
                 .change(place, request, Control::rotate_unlock_key)
@@ -160,7 +161,8 @@ pub(super) async fn unlock(options: Unlock, app: &mut App<'_>) -> Result<(), Ref
             let Some(older) = from_cluster(app, status.locked_with).await else {
                 return Err(refusal);
             };
-            let (needed, given) = (older.generation(), key.generation());
+            let needed = older.generation();
+            let given = key.generation();
             app.say(&format!(
                 "it is locked with unlock key {needed}, not {given}: the cluster showed that one"
             ));

@@ -65,9 +65,11 @@ pub(super) async fn restore(options: Restore, app: &mut App<'_>) -> Result<(), R
     // What can be seen to be wrong is said before anything is touched.
     let header = backup::sealed(&options.file)?.header;
     if header.recovery_key != key.public() {
-        let (needed, given) = (fingerprint(&header.recovery_key), key.fingerprint());
+        let needed = fingerprint(&header.recovery_key);
+        let given = key.fingerprint();
         let reason = format!("it is sealed to the recovery key {needed}, and this key is {given}");
-        let (place, help) = (options.file.display().to_string(), backup::OTHER_KEY);
+        let place = options.file.display().to_string();
+        let help = backup::OTHER_KEY;
         return Err(Refusal::new(Code::WrongRecoveryKey, place, reason, help));
     }
     let help = "restore on a manager with an empty --data folder; one that still has its store may be able to \
@@ -93,7 +95,9 @@ pub(super) async fn restore(options: Restore, app: &mut App<'_>) -> Result<(), R
     let restored = become_operator(app, restore, |it| it.operator.clone()).await?;
     app.print_id(&restored.node_id)?;
     let raised = restored.raised.unwrap_or_default();
-    let (when, index, name) = (text::from_now(header.at), raised.from_index, restored.name);
+    let when = text::from_now(header.at);
+    let index = raised.from_index;
+    let name = restored.name;
     app.say(&format!(
         "the cluster is up as it was {when} (index {index}); {name} is its only manager"
     ));
@@ -117,7 +121,9 @@ pub(super) async fn recover(options: Recover, app: &mut App<'_>) -> Result<(), R
     let program = app.program()?;
     let seen = ask(&program, &options.forget, true).await?;
     let raised = seen.raised.unwrap_or_default();
-    let (id, name, index) = (text::id(&seen.cluster_id), seen.name, raised.from_index);
+    let id = text::id(&seen.cluster_id);
+    let name = seen.name;
+    let index = raised.from_index;
     app.say(&format!(
         "the cluster {id} would go on from {name} alone, as of index {index} and whatever else its log holds"
     ));
@@ -131,7 +137,8 @@ pub(super) async fn recover(options: Recover, app: &mut App<'_>) -> Result<(), R
     }
     app.confirm("Go on without the lost managers, for ever?")?;
     let begun = ask(&program, &options.forget, false).await?;
-    let (epoch, name) = (begun.raised.unwrap_or_default().epoch, begun.name);
+    let epoch = begun.raised.unwrap_or_default().epoch;
+    let name = begun.name;
     recovered(&program, epoch).await?;
     app.print_id(&begun.cluster_id)?;
     app.say(&format!(

@@ -37,11 +37,14 @@ fn people(status: &ClusterStatus, now: i64) -> String {
     let managers = status.members.len();
     out.push(format!("managers      {voters} of {managers} vote; {margin}"));
     out.extend(advice(voters).map(|advice| format!("              {advice}")));
-    let (term, index, applied) = (status.term, status.index, status.applied);
+    let term = status.term;
+    let index = status.index;
+    let applied = status.applied;
     out.push(format!(
         "term          {term}, commit {index}, applied here {applied}"
     ));
-    let (running, pending) = (status.running_tasks, status.pending_tasks);
+    let running = status.running_tasks;
+    let pending = status.pending_tasks;
     out.push(format!("tasks         {running} running, {pending} pending"));
     out.push(format!("certificates  {}", certificates(status, now)));
     for signer in &status.signers {
@@ -82,7 +85,8 @@ fn epoch(status: &ClusterStatus, now: i64) -> String {
 }
 
 fn key_ring(status: &ClusterStatus) -> String {
-    let (ring, left) = (&status.key_ring, status.key_ring_left);
+    let ring = &status.key_ring;
+    let left = status.key_ring_left;
     match status.key_ring_epochs {
         0 | 1 => ring.clone(),
         epochs => format!("{ring}; {epochs} epochs are kept, {left} values are still under an older one"),

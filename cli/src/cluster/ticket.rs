@@ -111,7 +111,8 @@ pub(crate) async fn run(verb: TicketVerb, app: &mut App<'_>) -> Result<(), Refus
         TicketVerb::Ls(filters) => noun::ls::<wire::Ticket>(app, &filters).await,
         TicketVerb::Revoke { all: true, .. } => {
             app.confirm("Revoke all tickets?")?;
-            let (mut connection, place) = (app.connect()?, "cluster ticket revoke --all");
+            let mut connection = app.connect()?;
+            let place = "cluster ticket revoke --all";
             let request_id = text::new_id().to_vec();
             let request = RevokeAllTicketsRequest { request_id };
             let revoked = connection.change(place, request, Control::revoke_all_tickets);

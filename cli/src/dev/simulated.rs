@@ -126,7 +126,8 @@ fn write_for(path: &Path, bytes: &[u8], uid: u32) -> std::io::Result<()> {
 
 /// Is all of them, until it is ended. Those that have keys go on with them, the others join.
 pub(super) async fn run(options: Simulate) -> Result<Exit, Refusal> {
-    let (data, managers) = (&options.data, &options.managers);
+    let data = &options.data;
+    let managers = &options.managers;
     let failed = |e: anyhow::Error| {
         let help = "'bulkhead dev down' removes the cluster; the managers' logs may say more";
         Refusal::new(Code::DevFailed, "simulated workers", format!("{e:#}"), help)

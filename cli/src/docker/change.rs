@@ -95,7 +95,8 @@ async fn create_service(operator: &Operator, body: &Value) -> Done {
         true => service::send_new(&mut connection, &spec).await?,
         // A service of a stack comes about as 'bulkhead stack deploy' makes it, so that it is one for everybody.
         false => {
-            let (name, place) = (spec.name.clone(), format!("service {}", spec.name));
+            let name = spec.name.clone();
+            let place = format!("service {}", spec.name);
             if connection.one(Service::ABOUT, &name).await.is_ok() {
                 return Err((StatusCode::CONFLICT, format!("there is a service {name} already")));
             }
@@ -121,7 +122,8 @@ async fn update_service(operator: &Operator, selector: &str, body: &Value, query
     let Described { spec, notes } = if query.option("rollback") == "previous" {
         let older = before(&service).and_then(|it| it.spec.as_ref());
         let older = older.ok_or_else(|| bad("the service has no older spec to go back to"))?;
-        let (spec, notes) = (with_tasks_of(&current, older), Vec::new());
+        let spec = with_tasks_of(&current, older);
+        let notes = Vec::new();
         Described { spec, notes }
     } else {
         let shown = view::service(&summary, &());

@@ -24,7 +24,8 @@ const KINDS: [Kind; 6] = [
 
 /// Events from now on, or from a time on as far as they are kept, until another time.
 pub(super) async fn follow(connection: &mut Connection, query: Query) -> Result<Body, Refusal> {
-    let (since, until) = (query.time_ms("since"), query.time_ms("until"));
+    let since = query.time_ms("since");
+    let until = query.time_ms("until");
     let request = WatchRequest {
         after: 0,
         kinds: KINDS.map(i32::from).to_vec(),

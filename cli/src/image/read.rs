@@ -185,7 +185,8 @@ impl Layout {
     /// Reads the layers as a worker does that unpacks them, and refuses what it would refuse. Answers how many devices and pipes no
     /// task will see.
     pub(crate) fn examine(&self, image: &Manifest) -> Result<u64, Refusal> {
-        let (of, mut left_out) = (image.layers.len(), 0);
+        let of = image.layers.len();
+        let mut left_out = 0;
         for (number, layer) in (1..).zip(&image.layers) {
             let place = format!("{}, layer {number} of {of}, {}", self.name, layer.blob.digest);
             let summary = bulkhead_layer::check(self.blob(&layer.blob)?, layer.compression, layer.hash());
@@ -221,7 +222,8 @@ impl Layout {
             let help = "load a container image in OCI format: skopeo copy … oci:FOLDER:NAME converts";
             return self.unsupported(&reason, help);
         }
-        let (count, limit) = (parsed.layers.len(), limits::IMAGE_LAYERS);
+        let count = parsed.layers.len();
+        let limit = limits::IMAGE_LAYERS;
         if count > limit {
             let reason = format!("{count} layers; the limit is {limit}");
             return self.unsupported(&reason, "squash the image");

@@ -109,7 +109,8 @@ impl End<'_> {
             0 | 1 => String::new(),
             times => format!(" {times} times"),
         };
-        let (title, reason) = (task::title(self.last), task::reason(self.last));
+        let title = task::title(self.last);
+        let reason = task::reason(self.last);
         let place = on_node(self.last);
         format!("{title} ended{times}, the last time{place}: {reason}")
     }

@@ -120,7 +120,8 @@ pub(super) fn ulimit(text: &str) -> Result<Ulimit, &'static str> {
 pub(super) fn sysctl(text: &str) -> Result<Sysctl, &'static str> {
     let help = "write NAME=VALUE, like net.core.somaxconn=1024";
     let (name, value) = text.split_once('=').ok_or(help)?;
-    let (name, value) = (name.to_owned(), value.to_owned());
+    let name = name.to_owned();
+    let value = value.to_owned();
     Ok(Sysctl { name, value })
 }
 

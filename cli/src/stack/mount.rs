@@ -128,7 +128,8 @@ impl Wanted {
     fn memory(&self, target: &str, spec: &mut ServiceSpec) -> Json {
         // Each task has one at /tmp anyway.
         if target != "/tmp" || self.size.is_some() {
-            let (path, size_bytes) = (target.to_owned(), self.size.unwrap_or(0));
+            let path = target.to_owned();
+            let size_bytes = self.size.unwrap_or(0);
             spec.tmpfs.push(TmpfsMount { path, size_bytes });
         }
         without_empty(json!({ "kind": "tmpfs", "target": target, "size": self.size }))
@@ -154,7 +155,8 @@ impl Wanted {
 
     /// A path outside of the task: of a file beside the stack file, or of the host's.
     fn path(&self, it: &mut Reader<'_>, place: &Place, target: &str, spec: &mut ServiceSpec) -> Json {
-        let (source, read_only) = (self.source.as_deref().unwrap_or(""), self.read_only);
+        let source = self.source.as_deref().unwrap_or("");
+        let read_only = self.read_only;
         let Some(source) = beside(it.folder, &place.source.folder, source) else {
             refuse(it, place, source, read_only);
             Mount::host(&plain(source), target, read_only).add_to(spec);

@@ -239,7 +239,8 @@ impl Files<'_> {
 
     fn base(&mut self, node: &Node, chain: usize) -> Option<Node> {
         let extends = node.get("extends")?;
-        let (place, it) = (&extends.place, &mut self.reader);
+        let place = &extends.place;
+        let it = &mut self.reader;
         if chain == 0 {
             let what = "services extend each other without end";
             it.add(Kind::DependencyCycle, place, what, "remove one of them");

@@ -128,7 +128,8 @@ pub(super) fn refuse(it: &mut Reader<'_>, whole: &Node, application: &Applicatio
             continue;
         }
         let at = |option: &str| place(&["volumes", name, "driver_opts", option]);
-        let (kind, device) = (volume.option("type"), volume.option("device"));
+        let kind = volume.option("type");
+        let device = volume.option("device");
         if volume
             .option("o")
             .split(',')

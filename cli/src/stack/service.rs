@@ -400,7 +400,8 @@ fn depends_on(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
             Some("service_healthy") => ("healthy", DependencyState::Unspecified),
             _ => ("started", DependencyState::Unspecified),
         };
-        let (service, state) = (name.to_string(), state.into());
+        let service = name.to_string();
+        let state = state.into();
         shown.insert(service.clone(), word.into());
         to.depends_on.push((service.clone(), value.place.clone()));
         to.spec.depends_on.push(Dependency { service, state });

@@ -189,7 +189,8 @@ fn entries(
     let mut known = outside.clone();
     let mut entries = Vec::new();
     let text = text.replace("\r\n", "\n");
-    let (mut rest, mut line) = (text.strip_prefix('\u{feff}').unwrap_or(&text), 1);
+    let mut rest = text.strip_prefix('\u{feff}').unwrap_or(&text);
+    let mut line = 1;
     while !rest.is_empty() {
         let first = rest.split('\n').next().unwrap_or_default();
         let content = first.trim_start();

@@ -171,7 +171,8 @@ impl Node {
 
     /// Another value in the place of this one.
     pub(super) fn with(&self, value: Value) -> Self {
-        let (place, merge) = (self.place.clone(), self.merge);
+        let place = self.place.clone();
+        let merge = self.merge;
         Self { place, value, merge }
     }
 

@@ -225,7 +225,8 @@ impl Expect {
             Expect::Known(known) => (bundle.verify_manager(leaf, intermediates, now)?, known),
             Expect::Manager(_, known) => (bundle.verify_member(leaf, intermediates, now)?, known),
         };
-        let (got, key) = (certificate.subject().node, certificate.key_id());
+        let got = certificate.subject().node;
+        let key = certificate.key_id();
         match *self {
             Expect::Manager(wanted, _) if wanted != got => Err(VerifyError::WrongManager { wanted, got }),
             // The notes are read only where the key alone is not known: nearly never.

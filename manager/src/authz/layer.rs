@@ -115,7 +115,8 @@ impl Gate {
         method: Option<Method>,
         principal: &Principal,
     ) -> Result<(), Status> {
-        let (actor, address) = (&principal.actor, principal.address);
+        let actor = &principal.actor;
+        let address = principal.address;
         let standing = method.map(Method::standing);
         if let Some(certificate) = &principal.certificate
             && !matches!(standing, Some(Standing::None | Standing::Member))

@@ -61,7 +61,8 @@ fn reads_as_id(state: &State, name: &str) -> bool {
     let begins = |id: String| starts.iter().any(|start| id.starts_with(start));
     let is_node = |id: &[u8]| begins(base32_lower().encode(id));
     let is_key = |id: &[u8]| begins(HEXLOWER.encode(id));
-    let (mut nodes, mut tickets) = (state.nodes(), state.tickets());
+    let mut nodes = state.nodes();
+    let mut tickets = state.tickets();
     let mut waiting = state.tickets().flat_map(|it| &it.waiting);
     nodes.any(|it| is_node(&it.id) || it.keys.iter().any(|it| is_key(&it.key_id)))
         || waiting.any(|it| is_node(&it.node_id) || is_key(&it.key_id))

@@ -95,7 +95,8 @@ fn add(all: &mut Counts, call: SeenCall, only: Option<&str>) {
     if only.is_some_and(|only| only != call.caller && only != call.called) {
         return;
     }
-    let (caller, called) = (call.caller.clone(), call.called.clone());
+    let caller = call.caller.clone();
+    let called = call.called.clone();
     match all.entry((caller, called, call.port, call.request.clone())) {
         Entry::Vacant(free) => drop(free.insert(call)),
         Entry::Occupied(mut known) => {

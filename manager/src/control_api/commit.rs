@@ -124,7 +124,8 @@ impl Control {
             Some(rejection) if rejection.code() == RejectionCode::Stale => Ok(None),
             Some(rejection) => Err(rejected(&self.state(), rejection)),
             None => {
-                let (kind, object) = (kind.as_str_name(), id_text(&plan.id));
+                let kind = kind.as_str_name();
+                let object = id_text(&plan.id);
                 tracing::info!(target: "audit", actor, kind, object, index = outcome.index, "changed by an operator");
                 Ok(Some(outcome.index))
             }

@@ -26,7 +26,8 @@ pub(crate) fn health(
 ) -> (HealthServer<impl Health>, impl Future<Output = ()>) {
     let (reporter, service) = health_reporter();
     let follow = async move {
-        let (mut looks, mut said) = (Looks::each(limits::FRESHNESS_PERIOD, &stop), None);
+        let mut looks = Looks::each(limits::FRESHNESS_PERIOD, &stop);
+        let mut said = None;
         while looks.next().await {
             let status = match fresh.is_fresh() {
                 true => ServingStatus::Serving,

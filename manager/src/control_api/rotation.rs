@@ -17,7 +17,9 @@ impl Control {
         request: &RotateRootRequest,
         key: &[u8],
     ) -> Result<Plan, Status> {
-        let (old, ca, now) = (cluster(&state)?, &self.ca, self.now());
+        let old = cluster(&state)?;
+        let ca = &self.ca;
+        let now = self.now();
         if cluster::is_retry(old, &request.request_id) {
             return Ok(Plan::done(old));
         }

@@ -317,7 +317,8 @@ pub(super) fn certify(
     node: NodeId,
     request: &CertifyTasksRequest,
 ) -> Result<CertifyTasksResponse, Status> {
-    let (keys, most) = (request.tasks.len(), limits::TASK_KEYS);
+    let keys = request.tasks.len();
+    let most = limits::TASK_KEYS;
     if keys > most {
         let why = format!("{keys} keys; at most {most} are certified at once");
         return Err(Code::Invalid.refuse(why, "ask again for the others"));

@@ -51,7 +51,8 @@ impl Worker {
 
     /// What the second session with a worker's key hears, while the first one goes on; the audit log tells of both.
     pub(super) fn second_session(&self) -> Status {
-        let (node, state) = (self.node, self.context.replica.state());
+        let node = self.node;
+        let state = self.context.replica.state();
         let first = state.node(node).and_then(|it| it.session.as_ref());
         let first = first.map_or("elsewhere", |it| it.address.as_str());
         let address = sole::said(self.caller.ip());
@@ -66,7 +67,9 @@ impl Worker {
     /// Keeps what the worker says of itself in its record, the root of the certificate that it came with, and that this session of it
     /// is the one that counts.
     pub(super) async fn describe(self, hello: SessionHello, session: WorkerSession) -> Result<(), Status> {
-        let (context, caller, node) = (&self.context, &self.caller, self.node);
+        let context = &self.context;
+        let caller = &self.caller;
+        let node = self.node;
         let description = bounded(hello.description.unwrap_or_default());
         loop {
             let state = context.replica.state();
@@ -117,7 +120,8 @@ impl Worker {
 
     /// Deletes the records of those volumes that this node was to delete, with their keys. Others that it names are none of its business.
     pub(super) async fn forget_volumes(self, ids: Vec<Vec<u8>>) -> Result<(), Status> {
-        let (context, node) = (&self.context, self.node);
+        let context = &self.context;
+        let node = self.node;
         let decide = |state: &State| {
             let mut step = Step::default();
             let named = ids.iter().take(limits::LIST_ENTRIES);

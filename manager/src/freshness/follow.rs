@@ -57,7 +57,8 @@ impl Fresh {
 
     /// For how long no quorum was heard that this replica has caught up with; for ever before the first was.
     pub(crate) fn out_of_touch(&self) -> Duration {
-        let (now, until) = (self.clock.monotonic(), self.state().fresh_until());
+        let now = self.clock.monotonic();
+        let until = self.state().fresh_until();
         until.map_or(Duration::MAX, |until| now.saturating_sub(until))
     }
 

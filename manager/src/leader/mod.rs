@@ -95,7 +95,8 @@ impl Leader<'_> {
             judge.tick().await;
             let now = context.clock.monotonic();
             context.signs.feed(&mut liveness, now);
-            let (alive, state) = (context.signs.alive(now), context.replica.state());
+            let alive = context.signs.alive(now);
+            let state = context.replica.state();
             liveness.retain(|node| {
                 // A manager that was a standby is judged by Raft.
                 let judged = state.node(node).filter(|it| it.role() != Role::Manager);
@@ -159,7 +160,8 @@ impl Leader<'_> {
     /// Commits a plan, some transactions at a time. Each step holds by itself, so that it does no harm where one before it is refused;
     /// then no more are begun, since most of them would be refused as well.
     async fn propose(&self, plan: Plan) -> Result<(), Again> {
-        let (mut steps, mut under_way) = (pack(plan.steps).into_iter(), FuturesOrdered::new());
+        let mut steps = pack(plan.steps).into_iter();
+        let mut under_way = FuturesOrdered::new();
         let mut outcome = Ok(());
         loop {
             if outcome.is_ok() {

@@ -50,7 +50,8 @@ fn slots<'a>(board: &'a Board, service: &wire::Service, look: &mut Look) -> Slot
 /// What is to become of one service and its tasks, but for where they run, as of `now_ms` (milliseconds since 1970): it fills, replaces, empties and
 /// cleans the slots that `look` is at. Afterwards `look` is what this plan had no room for.
 pub(crate) fn plan(board: &Board, service: &wire::Service, look: &mut Look, now_ms: i64) -> Plan {
-    let (state, slots) = (board.state(), slots(board, service, look));
+    let state = board.state();
+    let slots = slots(board, service, look);
     let tasks = slots.values().flatten();
     let mut plan: Plan = tasks.filter_map(|task| lost(state, task, now_ms)).collect();
     match Pass::new(state, service, now_ms) {

@@ -102,7 +102,8 @@ pub(super) fn plan(
     let like_newest = revision::like_newest(service);
     let mut under_way = 0;
     let mut outdated = Vec::new();
-    let (mut wakes, mut pauses_until) = (Vec::new(), None);
+    let mut wakes = Vec::new();
+    let mut pauses_until = None;
     for slot in wanted.iter() {
         let tasks = slots.get(&slot).map_or(&[][..], Vec::as_slice);
         let Some((head, older)) = tasks.split_last() else {

@@ -50,7 +50,8 @@ impl Beginning {
         place: StandbyPart,
         operator: Option<FirstOperator>,
     ) -> anyhow::Result<Self> {
-        let (machine, key) = (&program.machine, Key::generate()?);
+        let machine = &program.machine;
+        let key = Key::generate()?;
         let part = machine.new_part(MemberId(0), 0, place)?;
         let founders = Founders {
             ring: machine.key_ring(NodeId::from_bytes(random(&*machine.entropy)?), &part),
@@ -107,7 +108,8 @@ impl Beginning {
         actor: &str,
     ) -> anyhow::Result<RestoreResponse> {
         self.founders.ring = self.founders.ring.with_keys(backup.keys);
-        let (ring, now_ms) = (&self.founders.ring, self.program.machine.clock.now_ms());
+        let ring = &self.founders.ring;
+        let now_ms = self.program.machine.clock.now_ms();
         let before = backup.state.cluster();
         let before = before.context("there is no cluster in the backup")?;
         let mut cluster = refound::refounded(before, ring, now_ms)?;
@@ -145,7 +147,8 @@ impl Beginning {
         entering: Entering,
         state: State,
     ) -> anyhow::Result<(Arc<Member>, Option<EnrolResponse>)> {
-        let (machine, ring) = (&self.program.machine, &self.founders.ring);
+        let machine = &self.program.machine;
+        let ring = &self.founders.ring;
         let operator = self.founders.operator.as_ref();
         let operator = operator
             .map(|it| ca::hand_out(&state, it.node, &it.key))

@@ -61,8 +61,10 @@ impl Common {
         machine: &Machine,
         tasks: &mut Tasks,
     ) -> Self {
-        let (node, replica) = (identity.subject().node, peers.replica.clone());
-        let (clock, entropy) = (machine.clock.clone(), machine.entropy.clone());
+        let node = identity.subject().node;
+        let replica = peers.replica.clone();
+        let clock = machine.clock.clone();
+        let entropy = machine.entropy.clone();
         let proposer = Proposer::new(peers.clone(), clock.clone(), entropy.clone(), node);
         let (reports, committer) = dispatcher::reports(proposer.clone());
         let sessions = Sessions::default();

@@ -93,7 +93,8 @@ pub(super) async fn join_cluster(
     entering: Entering,
     caller: Option<mpsc::Sender<JoinProgress>>,
 ) -> bool {
-    let (listen, advertise) = (enrolment.listen.clone(), enrolment.advertise.clone());
+    let listen = enrolment.listen.clone();
+    let advertise = enrolment.advertise.clone();
     let tell = async |it: JoinProgress| match &caller {
         Some(caller) => drop(caller.send(it).await), // whoever asked may have left; the join goes on
         None => tracing::info!(step = it.step, detail = it.detail, hint = it.hint, "joining"),

@@ -75,7 +75,8 @@ impl Keep {
     /// Whether the certificate is to be renewed by now. Each has a time of its own, which its key gives.
     pub(super) fn is_due(&self, now_ms: i64) -> bool {
         let current = self.identity.current();
-        let (key, certificate) = (current.key.key_id(), &current.certificate);
+        let key = current.key.key_id();
+        let certificate = &current.certificate;
         let jitter = u64::from_le_bytes(key.as_bytes().first_chunk().copied().unwrap_or_default());
         now_ms >= renewal::due_at(certificate.not_before_ms(), certificate.not_after_ms(), jitter)
     }

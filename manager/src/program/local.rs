@@ -74,7 +74,8 @@ impl local_server::Local for LocalService {
     }
 
     async fn init(&self, request: Request<wire::InitRequest>) -> Answer<wire::InitResponse> {
-        let (actor, request) = (actor(&request), request.into_inner());
+        let actor = actor(&request);
+        let request = request.into_inner();
         if self.0.role == Role::Standby {
             return Err(invalid(
                 "this program was started as a standby, which can only join an existing cluster",
@@ -86,7 +87,8 @@ impl local_server::Local for LocalService {
             [] => None,
             csr => Some(first_operator(csr, &request.operator_id, request.operator_name)?),
         };
-        let (lab, autolock) = (request.lab, request.autolock);
+        let lab = request.lab;
+        let autolock = request.autolock;
         let failed = |error: anyhow::Error| {
             tracing::error!(error = format!("{error:#}"), "the cluster was not made");
             unmet(
@@ -105,7 +107,8 @@ impl local_server::Local for LocalService {
 
     async fn join(&self, request: Request<wire::JoinRequest>) -> Answer<Self::JoinStream> {
         let enrolment = join::enrolment(&self.0, request.into_inner())?;
-        let (program, entering) = (self.0.clone(), self.0.enter()?);
+        let program = self.0.clone();
+        let entering = self.0.enter()?;
         let (steps, progress) = mpsc::channel(STEPS);
         // It goes on without its caller: a join whose ticket is used must not end half-way. The last step says how it went.
         let joining = async move { join::join_cluster(&program, enrolment, entering, Some(steps)).await };
@@ -149,7 +152,8 @@ impl local_server::Local for LocalService {
         &self,
         request: Request<Streaming<wire::RestoreRequest>>,
     ) -> Answer<wire::RestoreResponse> {
-        let (actor, mut messages) = (actor(&request), request.into_inner());
+        let actor = actor(&request);
+        let mut messages = request.into_inner();
         let first = messages.message().await?.and_then(|first| first.message);
         let Some(wire::restore_request::Message::Order(order)) = first else {
             let why = "the first message has to say what to restore";
@@ -225,7 +229,8 @@ impl local_server::Local for LocalService {
             )
         })?;
         member.notes.unlocked(&actor, key.generation());
-        let (node_id, name) = (member.node.to_wire(), member.keep.name());
+        let node_id = member.node.to_wire();
+        let name = member.keep.name();
         entering.done(Stage::Member(member));
         Ok(Response::new(wire::UnlockResponse { node_id, name }))
     }

@@ -109,7 +109,8 @@ impl Machine {
         part.epoch = state.cluster().context("the state has no cluster")?.epoch;
         part.made = true;
         self.remove_store(part.epoch)?;
-        let (store, address) = (self.store(part), part.advertise.clone());
+        let store = self.store(part);
+        let address = part.advertise.clone();
         let plant = move || Ok(store.plant(&state, Member { node, address }));
         Ok(self.blocking.run(plant).await??)
     }
@@ -219,13 +220,15 @@ impl Machine {
 
 /// Where a manager listens, and where others reach it.
 pub(super) fn place_of(part: &ManagerPart) -> StandbyPart {
-    let (listen, advertise) = (part.listen.clone(), part.advertise.clone());
+    let listen = part.listen.clone();
+    let advertise = part.advertise.clone();
     StandbyPart { listen, advertise }
 }
 
 /// The data folder, or this path in it, fails.
 pub(super) fn unusable(path: &Path, error: io::Error) -> ProgramError {
-    let (path, error) = (path.display(), anyhow!(error));
+    let path = path.display();
+    let error = anyhow!(error);
     ProgramError::Disk(error.context(format!(
         "cannot use the data folder {path}; check that it exists and belongs to this program's user"
     )))

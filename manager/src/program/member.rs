@@ -142,7 +142,8 @@ impl Member {
         let machine = program.machine.clone();
         let part = with_store(&machine, &mut keys).await?;
         let keep = Keep::new(machine.keys(), keys)?;
-        let (identity, clock) = (keep.identity.clone(), machine.clock.clone());
+        let identity = keep.identity.clone();
+        let clock = machine.clock.clone();
         let acquaintances = Acquaintances::new(identity.clone(), clock.clone(), keep.file().managers.clone());
         let known = acquaintances.known();
         let dialer = Dialer::new(identity.clone(), known.clone());

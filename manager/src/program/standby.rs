@@ -144,7 +144,9 @@ impl Standby {
 
     /// Does what the cluster wants, for which it may ask a manager if it `may_ask`. Gives the key file of the manager that it is by that.
     async fn follow(&self, answer: &AttendResponse, may_ask: bool) -> anyhow::Result<Option<KeyFile>> {
-        let (keep, node, managers) = (&self.keep, self.keep.identity.subject().node, &answer.managers);
+        let keep = &self.keep;
+        let node = self.keep.identity.subject().node;
+        let managers = &answer.managers;
         if !managers.is_empty() {
             keep.remember(managers)?;
         }
@@ -194,7 +196,8 @@ impl Standby {
 
     /// The managers that may be called; none where it was off, and too few say who they are.
     async fn believed(&self) -> Vec<Whom> {
-        let (current, file) = (self.keep.identity.current(), self.keep.file());
+        let current = self.keep.identity.current();
+        let file = self.keep.file();
         let believed = self.acquaintance.believed(&current, &file.managers).await;
         believed.map(ask::believed).unwrap_or_else(|doubt| {
             tracing::warn!(

@@ -48,7 +48,8 @@ pub(super) async fn take_back(
     part.member = new_member(machine, &mut keys, &part, lost).await?;
     let aside = machine.put_aside(part.epoch);
     let aside = aside.map_err(|error| unusable(&machine.store_folder(part.epoch), error))?;
-    let (node, member) = (keys.subject().node, part.member.0);
+    let node = keys.subject().node;
+    let member = part.member.0;
     keys.manager = Some(part);
     keys.save(&machine.keys())?;
     tracing::warn!(target: "audit", %node, raft.member = member, aside = %aside.display(), "this manager is a new member, with an empty store");
@@ -66,7 +67,8 @@ async fn new_member(
         store: part.store.to_vec(),
         request_id: random::<16>(&*machine.entropy)?.to_vec(),
     };
-    let (own, begun) = (keys.subject().node, Instant::now());
+    let own = keys.subject().node;
+    let begun = Instant::now();
     let (mut hoped, mut not_before, mut told) = (begun, begun, String::new());
     loop {
         // First who the managers are: while this one was off, one that it knew may have been removed.

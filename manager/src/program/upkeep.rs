@@ -35,7 +35,8 @@ const REMEMBERED: Duration = Duration::from_secs(1);
 
 /// Writes down what the others said of their stores, and once more at the end.
 pub(super) async fn remember_stores(member: Arc<Member>) {
-    let (mut looks, mut goes_on) = (Looks::each(REMEMBERED, &member.stop), true);
+    let mut looks = Looks::each(REMEMBERED, &member.stop);
+    let mut goes_on = true;
     while goes_on {
         goes_on = looks.next().await;
         let witness = member.witness.clone();
@@ -77,7 +78,8 @@ async fn renew(member: &Member) -> bool {
 
 /// Follows the cluster's roots and its lock.
 pub(super) async fn follow_trust(member: Arc<Member>) {
-    let (mut looks, mut applied) = (Looks::each(TRUST_LOOK, &member.stop), member.replica.applied());
+    let mut looks = Looks::each(TRUST_LOOK, &member.stop);
+    let mut applied = member.replica.applied();
     let (mut seen, mut not_before) = (None, Instant::now());
     loop {
         // Behind: this manager's certificate opens nothing any more. Raft's methods it still opens: such a manager may lead.
@@ -128,7 +130,8 @@ async fn follow(member: &Member, cluster: &Cluster) -> anyhow::Result<bool> {
         member.keep.trust(trust::bundle(cluster)?)?;
         tracing::info!(target: "audit", "this manager trusts other roots now");
     }
-    let (before, wanted) = (locked_with(member), lock::generation(cluster));
+    let before = locked_with(member);
+    let wanted = lock::generation(cluster);
     if before != wanted {
         let lock = lock::wanted(cluster, &member.key_ring)?;
         member.keep.update(|file| file.lock = lock)?;
@@ -190,7 +193,8 @@ pub(super) async fn reseal_when_asked(member: Arc<Member>) {
 fn reseal_asked(member: &Member) -> Option<u32> {
     // What a replica that is catching up shows may lie before what is asked for.
     let state = member.fresh.is_fresh().then(|| member.replica.state())?;
-    let (cluster, done) = (state.cluster()?, state.node(member.node)?.resealed);
+    let cluster = state.cluster()?;
+    let done = state.node(member.node)?.resealed;
     // First the lock: a new data key is never written under the unlock key of before, or in the clear.
     let is_locked = locked_with(member) == lock::generation(cluster);
     (is_locked && (done < cluster.reseal || has_former_data_key(member))).then_some(cluster.reseal)

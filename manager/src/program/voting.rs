@@ -40,7 +40,8 @@ pub(super) async fn become_voter(member: &Member) {
 
 /// Takes the next step into the quorum, where that is this manager's to take; whether it is in.
 async fn advance(member: &Member) -> bool {
-    let (state, members) = (member.replica.state(), member.replica.members());
+    let state = member.replica.state();
+    let members = member.replica.members();
     let votes = members.voters.contains(&member.replica.member());
     let is_in_raft = votes || members.learners.contains(&member.replica.member());
     let needs_help = match state.cluster().zip(state.node(member.node)) {
@@ -124,7 +125,8 @@ pub(super) async fn ask_to_leave(member: &Member) -> Result<(), Status> {
     let hint = "a majority of the managers must run: `bulkhead cluster status`";
     let no_leader = || no_quorum("no manager leads", hint);
     let leader = member.replica.leadership().borrow().leader;
-    let (leader, member_id) = (leader.ok_or_else(no_leader)?, member.replica.member());
+    let leader = leader.ok_or_else(no_leader)?;
+    let member_id = member.replica.member();
     if leader == member_id {
         let own = member.replica.state().node(member.node).map(|it| it.member_id);
         return gate::leave(member, own.ok_or_else(no_leader)?).await;

@@ -200,7 +200,8 @@ pub(super) fn parse(manifest: Digest, content: &[u8]) -> Result<(Digest, Image),
         return Err(unsupported(format!("its config is a '{kind}'")));
     }
     check_size("config", file.config.size)?;
-    let (count, most) = (file.layers.len(), limits::IMAGE_LAYERS);
+    let count = file.layers.len();
+    let most = limits::IMAGE_LAYERS;
     if !(1..=most).contains(&count) {
         let reason = format!("it has {count} layers; from 1 to {most} are possible");
         return Err(unsupported(reason));
@@ -214,7 +215,8 @@ pub(super) fn parse(manifest: Digest, content: &[u8]) -> Result<(Digest, Image),
             let reason = format!("a layer is a '{kind}'; layers are tar, tar+gzip or tar+zstd");
             return Err(unsupported(reason));
         }
-        let (digest, size) = (digest("manifest", &layer.digest)?, layer.size);
+        let digest = digest("manifest", &layer.digest)?;
+        let size = layer.size;
         if size > limits::BLOB_BYTES {
             return Err(BlobError::TooLarge { digest, size }.into());
         }
@@ -284,12 +286,14 @@ fn short(text: &str) -> String {
 pub fn describe(manifest: Digest, content: &[u8], config: &[u8]) -> Result<Image, ImageError> {
     let (_, mut image) = parse(manifest, content)?;
     let file: ConfigFile = read("config", config)?;
-    let (os, architecture) = (file.os, file.architecture);
+    let os = file.os;
+    let architecture = file.architecture;
     let platform = Platform { os, architecture };
     if !platform.fits() {
         return Err(for_others([&platform]));
     }
-    let (named, layers) = (file.rootfs.diff_ids.len(), image.layers.len());
+    let named = file.rootfs.diff_ids.len();
+    let layers = image.layers.len();
     if file.rootfs.kind != "layers" || named != layers {
         let reason = format!("its config names the content of {named} layers, its manifest has {layers}");
         return Err(unsupported(reason));
@@ -358,7 +362,8 @@ fn execution(said: Execution) -> Result<ImageConfig, ImageError> {
     }
     check_command("entry point", &run.entrypoint)?;
     check_command("command", &run.command)?;
-    let (entries, bytes) = (limits::ENVIRONMENT_ENTRIES, limits::ENVIRONMENT_ENTRY_BYTES);
+    let entries = limits::ENVIRONMENT_ENTRIES;
+    let bytes = limits::ENVIRONMENT_ENTRY_BYTES;
     check("environment", &run.environment, entries, bytes)?;
     let entries = limits::SPEC_LIST_ENTRIES;
     check("list of ports", &run.exposed_ports, entries, limits::LABEL_CHARS)?;

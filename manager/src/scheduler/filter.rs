@@ -134,9 +134,11 @@ pub(super) fn busy<'r>(room: &'r Room, request: &'r Request<'_>) -> impl Iterato
         wire::Availability::Drain => Some(Refusal::Draining),
     };
     let reserved = spec.reservation.unwrap_or_default();
-    let (wanted, free) = (reserved.cpu_millis, room.free_cpu_millis());
+    let wanted = reserved.cpu_millis;
+    let free = room.free_cpu_millis();
     let cpu = (wanted > free).then_some(Refusal::Cpu { wanted, free });
-    let (wanted, free) = (reserved.memory_bytes, room.free_memory_bytes());
+    let wanted = reserved.memory_bytes;
+    let free = room.free_memory_bytes();
     let memory = (wanted > free).then_some(Refusal::Memory { wanted, free });
     let counted = spec.resources.iter().filter_map(|it| {
         let free = room.free(&it.name);

@@ -71,7 +71,8 @@ pub(crate) fn plan(board: &Board, now_ms: i64) -> Plan {
         let changed = if let Some(place) = place {
             let seat = place.seat;
             let node = draft.id(seat).to_be_bytes();
-            let (record, version) = (Key::new(Kind::Node, node), draft.room(seat).facts().version);
+            let record = Key::new(Kind::Node, node);
+            let version = draft.room(seat).facts().version;
             step.preconditions
                 .push(unchanged_since(record.to_wire(), version));
             for other in &place.ending {

@@ -207,13 +207,15 @@ pub(super) struct Fix {
 
 /// The service asks for something else.
 fn asked(text: String) -> Option<Fix> {
-    let (asks, effort) = (Some(0), 4);
+    let asks = Some(0);
+    let effort = 4;
     Some(Fix { asks, effort, text })
 }
 
 /// The service asks for less. Where nothing is left no number helps.
 fn less(left: u64, text: String) -> Option<Fix> {
-    let (asks, effort) = (Some(left), 1);
+    let asks = Some(left);
+    let effort = 1;
     (left > 0).then_some(Fix { asks, effort, text })
 }
 

@@ -79,7 +79,8 @@ struct Write {
 impl Write {
     /// Writes this part of the data into a file's content.
     fn apply(&self, part: Range<usize>, content: &mut Vec<u8>) {
-        let (start, end) = (self.offset + part.start, self.offset + part.end);
+        let start = self.offset + part.start;
+        let end = self.offset + part.end;
         content.resize(content.len().max(end), 0);
         content[start..end].copy_from_slice(&self.data[part]);
     }
@@ -269,7 +270,8 @@ impl Disk {
     fn change_name(&mut self, inode: usize, from: Option<&Path>, to: Option<&Path>) -> io::Result<()> {
         self.check_write(0)?;
         let directory = self.directory(parent(from.or(to).ok_or(io::ErrorKind::InvalidInput)?)?)?;
-        let (from, to) = (from.map(name).transpose()?, to.map(name).transpose()?);
+        let from = from.map(name).transpose()?;
+        let to = to.map(name).transpose()?;
         let change = NameChange { inode, from, to };
         change.apply(&mut directory.current);
         directory.pending.push(change);
@@ -436,7 +438,8 @@ fn index(offset: u64) -> io::Result<usize> {
 
 impl File for SimFile {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let (disk, from) = (self.system.alive()?, index(offset)?);
+        let disk = self.system.alive()?;
+        let from = index(offset)?;
         let content = disk.inodes[self.inode].current.get(from..from + buffer.len());
         buffer.copy_from_slice(content.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
@@ -447,10 +450,12 @@ impl File for SimFile {
         if !self.writable {
             return Err(Errno::BADF.into());
         }
-        let (offset, data) = (index(offset)?, data.to_vec());
+        let offset = index(offset)?;
+        let data = data.to_vec();
         let growth = (offset + data.len()).saturating_sub(disk.inodes[self.inode].current.len());
         disk.check_write(growth as u64)?;
-        let (inode, write) = (&mut disk.inodes[self.inode], Write { offset, data });
+        let inode = &mut disk.inodes[self.inode];
+        let write = Write { offset, data };
         write.apply(write.whole(), &mut inode.current);
         inode.pending.push(write);
         Ok(())

@@ -50,7 +50,8 @@ impl Tail {
 
     /// The next frame is the first of this segment.
     pub(super) fn begin(&mut self, file: Box<dyn File>) {
-        let (name, file) = (self.next.number, file.into());
+        let name = self.next.number;
+        let file = file.into();
         self.held.push_back(Held { name, file, end: 0 });
         self.offset = 0;
     }
@@ -112,7 +113,8 @@ impl Disk {
 
     /// Takes from the list the segments whose entries are all purged. That they are is durable: these may go.
     pub(super) fn retired(&mut self) -> Vec<Held> {
-        let (live, held) = (end(self.tail.state.purged), &mut self.tail.held);
+        let live = end(self.tail.state.purged);
+        let held = &mut self.tail.held;
         let older = held.iter().take(held.len() - 1);
         let retired = older.take_while(|held| held.end <= live).count();
         held.drain(..retired).collect()
@@ -146,7 +148,9 @@ impl Disk {
 
     /// Writes a frame, flushes and marks it; its length, and where the next one stands.
     fn put_frame(&self, record: &LogRecord) -> io::Result<(usize, Place)> {
-        let (store, place, file) = (&self.store, self.tail.next, &self.tail.segment().file);
+        let store = &self.store;
+        let place = self.tail.next;
+        let file = &self.tail.segment().file;
         let forgetful = planted(Bug::ForgetsVote).then(|| LogRecord {
             vote: None,
             ..record.clone()

@@ -46,7 +46,8 @@ fn spare_of(name: &str) -> Option<u64> {
 /// A new segment of zeros, durable but for its name.
 pub(super) fn preallocate(store: &Store, name: &str) -> io::Result<Box<dyn File>> {
     let file = store.fs.open(&store.folder.join(name), OpenMode::CreateNew)?;
-    let (zeros, bytes) = (vec![0; ZERO_BYTES], store.log.segment_bytes);
+    let zeros = vec![0; ZERO_BYTES];
+    let bytes = store.log.segment_bytes;
     for at in (0..bytes).step_by(ZERO_BYTES) {
         let left = usize::try_from(bytes - at).unwrap_or(ZERO_BYTES).min(ZERO_BYTES);
         file.write_all_at(&zeros[..left], at)?;
@@ -159,7 +160,8 @@ pub(super) struct Spares {
 
 impl Spares {
     pub(super) fn new(store: &Store) -> Self {
-        let (store, ready) = (store.clone(), Mutex::default());
+        let store = store.clone();
+        let ready = Mutex::default();
         Self { store, ready }
     }
 
@@ -169,7 +171,8 @@ impl Spares {
 
     /// A segment under its name, durably named: a spare where there is one, else a new one.
     pub(super) fn take(&self, sequence: u64) -> io::Result<Box<dyn File>> {
-        let (store, name) = (&self.store, segment_name(sequence));
+        let store = &self.store;
+        let name = segment_name(sequence);
         let spare = lock(&self.ready).take();
         let file = match spare {
             Some(spare) if self.rename(&spare, &name)? => {

@@ -23,7 +23,8 @@ impl Replica {
     /// # Errors
     /// Where the disk refuses or the replica stops; the former key may still be needed then.
     pub async fn reseal(&self) -> io::Result<()> {
-        let (keeper, trigger) = (&self.0.keeper, self.0.raft.trigger());
+        let keeper = &self.0.keeper;
+        let trigger = self.0.raft.trigger();
         let log = self.log()?;
         let first = keeper.blocking.run(move || log.begin_anew()).await?;
         keeper.reseal().await?;

@@ -123,7 +123,8 @@ impl Bounds {
     fn entry(&self, id: Option<&LogId>, in_term: u64) -> Result<(), Refused> {
         let Some(id) = id else { return Ok(()) };
         self.term(id.committed_leader_id().term)?;
-        let (index, most) = (id.index, self.index);
+        let index = id.index;
+        let most = self.index;
         require(index <= most, Refused::Entry { index, most })?;
         require(id.committed_leader_id().term <= in_term, Refused::Contradiction)
     }

@@ -110,7 +110,8 @@ impl RaftService {
     /// A request for a vote or a pre-vote, or a leader's request to take over from it.
     async fn take_ballot(&self, method: Method, caller: &Extensions, message: RaftMessage) -> Answer {
         self.check(caller, &message)?;
-        let (from, ballot) = (message.from, read(message.payload)?);
+        let from = message.from;
+        let ballot = read(message.payload)?;
         if method == Method::RaftTransferLeader {
             let transfer = to_transfer(ballot);
             self.believe(from, Bounds::now().transfer(from, &transfer))?;
@@ -154,9 +155,11 @@ impl RaftService {
         let Some(first) = next(&mut messages, "no append came").await? else {
             return Ok(stream::empty().boxed());
         };
-        let (leader, first) = (first.from, self.open_append(&caller, first)?);
+        let leader = first.from;
+        let first = self.open_append(&caller, first)?;
         let refusal = Arc::new(OnceLock::new());
-        let (service, refuse) = (self.clone(), refusal.clone());
+        let service = self.clone();
+        let refuse = refusal.clone();
         let rest = messages.scan((), move |(), message| {
             // After an error the caller is gone, and nobody reads an answer.
             let opened = message.ok().map(|message| service.open_append(&caller, message));

@@ -184,7 +184,9 @@ pub(crate) fn taken_by_accounts(passwd: &str, sub_ids: &str) -> Vec<(u32, u32)> 
 pub(crate) fn subordinate_ranges(text: &str) -> impl Iterator<Item = (&str, u32, u32)> {
     text.lines().filter_map(|line| {
         let mut fields = line.trim().split(':');
-        let (owner, first, count) = (fields.next()?, fields.next()?, fields.next()?);
+        let owner = fields.next()?;
+        let first = fields.next()?;
+        let count = fields.next()?;
         Some((owner, first.parse().ok()?, count.parse().ok()?))
     })
 }

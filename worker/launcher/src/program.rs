@@ -140,7 +140,8 @@ impl Child {
 
     /// Starts the program if it is wanted and due, and kills one that closed its socket or sent nonsense.
     pub(crate) fn look_after(&mut self, is_wanted: bool, roles: &Roles) -> anyhow::Result<()> {
-        let (program, now) = (self.name(), clock::monotonic());
+        let program = self.name();
+        let now = clock::monotonic();
         if is_wanted && self.due_at().is_some_and(|at| now >= at) {
             let mut command = roles.command(&format!("bulkhead-run-{program}"));
             command.envs(std::env::vars().filter(|(name, _)| ENVIRONMENT.contains(&name.as_str())));

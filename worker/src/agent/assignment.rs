@@ -212,7 +212,9 @@ impl TryFrom<wire::Image> for Image {
     type Error = Malformed;
 
     fn try_from(image: wire::Image) -> Result<Self, Malformed> {
-        let (name, count, most) = (&image.name, image.layers.len(), limits::IMAGE_LAYERS);
+        let name = &image.name;
+        let count = image.layers.len();
+        let most = limits::IMAGE_LAYERS;
         if !(1..=most).contains(&count) {
             let why = format!("the image '{name}' has {count} layers; 1 to {most} are possible");
             return Err(Malformed(why));
@@ -227,7 +229,8 @@ impl TryFrom<wire::Image> for Image {
 }
 
 fn layer(layer: &wire::ImageLayer) -> Result<Layer, Malformed> {
-    let (size, most) = (layer.size, limits::BLOB_BYTES);
+    let size = layer.size;
+    let most = limits::BLOB_BYTES;
     if size > most {
         let why = format!("a layer has {size} bytes; {most} are the most");
         return Err(Malformed(why));

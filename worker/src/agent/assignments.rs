@@ -95,7 +95,8 @@ impl Assignments {
         match self.sequence {
             None if !update.complete => return Err(AssignmentError::NotComplete),
             Some(last) if update.sequence != last + 1 => {
-                let (expected, got) = (last + 1, update.sequence);
+                let expected = last + 1;
+                let got = update.sequence;
                 return Err(AssignmentError::Gap { expected, got });
             }
             None | Some(_) => {}

@@ -137,7 +137,8 @@ fn owner<'a>(assignments: &'a Assignments, status: &TaskStatus) -> Option<&'a As
 fn launched(world: &World, assignment: &Assignment, status: &TaskStatus, plan: &mut Plan) {
     let stop = assignment.desired >= DesiredState::Shutdown;
     let task = assignment.task;
-    let (check, health) = (world.check_of(task), world.health_of(task));
+    let check = world.check_of(task);
+    let health = world.health_of(task);
     let now_ms = u64::try_from(world.now_ms).unwrap_or(0);
     let up_for = Duration::from_millis(now_ms.saturating_sub(status.started_at_ms));
     let given_up = check.as_ref().and_then(|check| health.given_up(check, up_for));

@@ -257,7 +257,9 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
 
     /// Deletes blobs that no task has needed for long, and adds the removal of such layers to the actions.
     fn collect_garbage(&mut self, actions: &mut Vec<Action>) -> io::Result<()> {
-        let (blobs, layers, now_ms) = (&self.world.blobs, &self.world.layers, self.world.now_ms);
+        let blobs = &self.world.blobs;
+        let layers = &self.world.layers;
+        let now_ms = self.world.now_ms;
         if !self.world.assignments.known {
             return Ok(());
         }
@@ -285,7 +287,8 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
         let Some(everywhere) = self.everywhere.as_ref().filter(|_| self.world.assignments.known) else {
             return; // what was carried before goes on
         };
-        let (services, held) = (&self.world.assignments.called, &self.world.assignments.secrets);
+        let services = &self.world.assignments.called;
+        let held = &self.world.assignments.secrets;
         let certificate = |&(secret, port): &(SecretId, u32)| wire::PortCertificate {
             port,
             pem: held.get(secret).map(<[u8]>::to_vec).unwrap_or_default(), // the proxy goes on with what it has
@@ -397,7 +400,8 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
                 done(runtime, Request::Signal { task, signal }).boxed()
             }
             Action::Stop(task) => {
-                let (signal, takes_calls) = (TaskSignal::Term, self.takes_calls(&task));
+                let signal = TaskSignal::Term;
+                let takes_calls = self.takes_calls(&task);
                 let stop = done(runtime, Request::Signal { task, signal });
                 match takes_calls {
                     // No new one comes any more, and those that came are answered first.
@@ -462,7 +466,8 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
 
     /// The next health check of a task, which waits until it is due.
     fn check(&self, task: TaskId) -> Option<BoxFuture<'static, Result<Ended, Failure>>> {
-        let (runtime, check) = (self.runtime.clone(), self.world.check_of(task)?);
+        let runtime = self.runtime.clone();
+        let check = self.world.check_of(task)?;
         let assignment = self.world.assignments.task(task)?.clone();
         let image = self.world.assignments.image(assignment.image)?.clone();
         let wait = check.wait(&self.world.health_of(task));

@@ -219,7 +219,8 @@ async fn connection(
             tracing::warn!(target: "audit", %caller, "a call was refused: a program's own certificate opens nothing here");
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        let (service, task) = (service.clone(), called);
+        let service = service.clone();
+        let task = called;
         caller.party = Party::Task { service, task };
     }
     let caller = Arc::new(caller);

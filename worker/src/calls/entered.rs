@@ -180,7 +180,8 @@ impl Entered<TcpStream> {
     }
 
     async fn carry_plain<C: End>(self, mut client: C) {
-        let (mut server, judge) = (self.server, self.judge);
+        let mut server = self.server;
+        let judge = self.judge;
         match judge.access() {
             Access::Refused => client.break_off(),
             Access::Any => {

@@ -210,7 +210,8 @@ impl Call {
             }
             (Access::Requests | Access::Refused, _) => return Ok(self.refuse(&edge, &method, &resource)),
         }
-        let (judge, open) = (self.judge.clone(), self.judge.seen.begin(edge, listed));
+        let judge = self.judge.clone();
+        let open = self.judge.seen.begin(edge, listed);
         let mut forbidden: Forbidden = Box::pin(async move {
             let _open = open;
             judge.forbidden(&method, &resource).await;
@@ -321,7 +322,8 @@ enum Sender {
 impl Program {
     async fn begin(stream: TcpStream, is_http2: bool) -> hyper::Result<Self> {
         let stream = TokioIo::new(stream);
-        let (ended, switches) = (CancellationToken::new(), Arc::<AtomicBool>::default());
+        let ended = CancellationToken::new();
+        let switches = Arc::<AtomicBool>::default();
         let (over, switched) = (ended.clone(), switches.clone());
         let end = move |ended: hyper::Result<()>| {
             if let Err(error) = ended {

@@ -124,7 +124,8 @@ impl Identities {
         });
         let tasks = asked.collect();
         let question = FromProxy::Certify(CertifyTasksRequest { tasks });
-        let (turn, worker) = (turn.clone().lock_owned().await, self.worker.clone());
+        let turn = turn.clone().lock_owned().await;
+        let worker = self.worker.clone();
         let asked = tokio::spawn(async move {
             let _turn = turn;
             worker.ask(question).await

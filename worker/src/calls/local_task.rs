@@ -66,7 +66,9 @@ impl LocalTask {
 
     /// One connection that the task opened.
     async fn connect(self: Arc<Self>, mut client: TcpStream, _permit: OwnedSemaphorePermit) {
-        let (task, calls, table) = (self.id, &self.calls, self.calls.table());
+        let task = self.id;
+        let calls = &self.calls;
+        let table = self.calls.table();
         let to = client.local_addr().ok().and_then(address::called);
         let (Some(to), Some(party)) = (to, table.parties.get(&task)) else {
             return client.break_off();
@@ -83,13 +85,15 @@ impl LocalTask {
         }
         let edge = |called: &str| Edge::new(&party.service, called, to.port());
         if let Some(meant) = table.called(task, to) {
-            let (from, replicas) = (Origin::Task { task, to }, calls.balancer(&meant));
+            let from = Origin::Task { task, to };
+            let replicas = calls.balancer(&meant);
             if calls.connect(client, from, &replicas).await == Err(io::ErrorKind::PermissionDenied) {
                 calls.seen.refused(&edge(meant.service), 1, "");
             }
             return;
         }
-        let (host, port) = (self.outside.host(party, to), to.port());
+        let host = self.outside.host(party, to);
+        let port = to.port();
         let connected = match &host {
             Some(host) => outside::connect(host, port, &table.nodes, &calls.way_out).await,
             None => Err(io::ErrorKind::PermissionDenied.into()),
@@ -111,7 +115,8 @@ impl LocalTask {
 
     /// Takes every datagram that the task sends. `socket` gives them with where they were sent.
     async fn take_datagrams(self: &Arc<Self>, socket: OwnedFd, answers: Arc<Answers>) -> io::Result<()> {
-        let (socket, mut exchanges) = (register(socket)?, Exchanges::new());
+        let socket = register(socket)?;
+        let mut exchanges = Exchanges::new();
         loop {
             let said = socket.readable().await?.try_io(datagrams::receive);
             // A task that asks without end holds up nobody else.
@@ -120,7 +125,8 @@ impl LocalTask {
             let (datagram, Some((from, to))) = said? else {
                 continue;
             };
-            let (has_v6, answers) = (answers.v6.is_some(), answers.clone());
+            let has_v6 = answers.v6.is_some();
+            let answers = answers.clone();
             let answer = move |datagram: &[u8]| answers.send(to, from, datagram);
             match address::called(to) {
                 Some(DNS) => {
@@ -138,7 +144,8 @@ impl LocalTask {
 
     /// The addresses that a name has for the task.
     fn resolve(&self, name: &str) -> Vec<Ipv4Addr> {
-        let (table, service) = (self.calls.table(), name.strip_prefix("tasks."));
+        let table = self.calls.table();
+        let service = name.strip_prefix("tasks.");
         let tasks = service.map(|it| table.tasks_of(self.id, it)).unwrap_or_default();
         let party = table.parties.get(&self.id).filter(|_| tasks.is_empty());
         let address = party.and_then(|party| self.outside.address(party, name));
@@ -147,7 +154,9 @@ impl LocalTask {
 
     /// One exchange of datagrams that the task began.
     async fn exchange(self: Arc<Self>, mut client: impl datagrams::End, to: SocketAddrV4) -> io::Result<()> {
-        let (task, calls, table) = (self.id, &self.calls, self.calls.table());
+        let task = self.id;
+        let calls = &self.calls;
+        let table = self.calls.table();
         if let Some(meant) = table.called(task, to) {
             let replicas = calls.balancer(&meant);
             return calls.exchange(client, Origin::Task { task, to }, &replicas).await;

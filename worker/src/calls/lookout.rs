@@ -110,7 +110,8 @@ struct View<'a> {
 impl View<'_> {
     /// What is new enough. What was asked goes on when who wanted it leaves, and keeps its seat until then.
     async fn seen(&self, kind: Kind) -> Result<Arc<Answer>, Failure> {
-        let (task, seat) = (self.task.clone(), self.seat.clone());
+        let task = self.task.clone();
+        let seat = self.seat.clone();
         let asked = tokio::spawn(async move {
             let _seat = seat;
             task.calls.lookout.fetch(task.id, kind).await

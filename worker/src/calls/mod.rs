@@ -152,7 +152,8 @@ struct Calling {
 
 /// Carries the calls of this node, for ever. Those of other nodes arrive at the `door`.
 pub(crate) async fn run(shared: Arc<Calls>, node: NodeId, door: SocketAddr) -> Infallible {
-    let (mut table, mut key_ring) = (shared.table.subscribe(), shared.key_ring.subscribe());
+    let mut table = shared.table.subscribe();
+    let mut key_ring = shared.key_ring.subscribe();
     let mut callers: BTreeMap<TaskId, Calling> = BTreeMap::new();
     let mut from_others = None;
     let mut looked = Instant::now();

@@ -135,7 +135,8 @@ impl Party {
             Host::Network(address, 32) => at(*address, it.port),
             Host::Any | Host::Below(_) | Host::Network(..) => at(Ipv4Addr::UNSPECIFIED, it.port),
         });
-        let (mut by_name, mut tasks) = (Vec::new(), Vec::new());
+        let mut by_name = Vec::new();
+        let mut tasks = Vec::new();
         for call in &self.calls {
             if let Some(called) = self.may_call(call, services).filter(|it| !it.tasks.is_empty()) {
                 let port = u16::try_from(call.port).unwrap_or(0);
@@ -248,7 +249,8 @@ impl Table {
         let party = self.parties.get(&caller)?;
         let on_port = |it: &&Call| it.port == 0 || it.port == u32::from(to.port());
         party.calls.iter().filter(on_port).find_map(|call| {
-            let (service, called) = (&call.service, party.may_call(call, &self.services)?);
+            let service = &call.service;
+            let called = party.may_call(call, &self.services)?;
             if names_of(call).any(|name| party.names[name] == *to.ip()) {
                 return Some(Meant { service, only: None });
             }

@@ -57,7 +57,8 @@ async fn answer(client: UnixStream, task: Arc<LocalTask>, _permit: OwnedSemaphor
 }
 
 async fn svid(task: &LocalTask) -> Result<X509svidResponse, Status> {
-    let (table, identities) = (task.calls.table(), &task.calls.identities);
+    let table = task.calls.table();
+    let identities = &task.calls.identities;
     let party = table.parties.get(&task.id).filter(|it| it.workload_api);
     let party =
         party.ok_or_else(|| Status::permission_denied("this task has no identity for its programs"))?;

@@ -47,7 +47,8 @@ pub(crate) async fn run(
     mut sender: Sender,
     mut sources: watch::Receiver<Arc<Vec<Source>>>,
 ) {
-    let (runtime, node) = (&member.node.runtime, &member.keep.name);
+    let runtime = &member.node.runtime;
+    let node = &member.keep.name;
     let mut sent = Sent::open(member.node.config.data.join("sent-logs"));
     let mut logs = Logs::default();
     // Before the agent knows its tasks there seem to be none.

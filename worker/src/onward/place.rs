@@ -115,7 +115,8 @@ impl Place {
     }
 
     async fn connect(&self, anchor: &Anchor) -> anyhow::Result<Box<dyn Duplex>> {
-        let (at, none) = (&self.at, "could not connect to the log receiver");
+        let at = &self.at;
+        let none = "could not connect to the log receiver";
         Ok(match self.is_secure {
             true => Box::new(outside::reach(at, anchor).await.context(none)?),
             false => Box::new(outside::reach_plain(at).await.context(none)?),

@@ -61,7 +61,8 @@ impl Balancer {
         self.picks += 1;
         let picks = self.picks;
         let next = self.replicas.iter_mut().min_by_key(|replica| {
-            let (was_tried, failed) = (tried.contains(&replica.backend), replica.left_alone > picks);
+            let was_tried = tried.contains(&replica.backend);
+            let failed = replica.left_alone > picks;
             let far = replica.backend.at.is_some();
             (was_tried, failed, replica.open, far, replica.last)
         })?;

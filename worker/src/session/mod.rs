@@ -238,7 +238,9 @@ impl Session {
         mut stream: Stream,
         execs: &mut Streams,
     ) -> Result<Infallible, End> {
-        let (up, channel, welcome) = (stream.up, stream.channel, stream.welcome);
+        let up = stream.up;
+        let channel = stream.channel;
+        let welcome = stream.welcome;
         while self.outputs.try_recv().is_ok() {} // of an earlier session
         tracing::info!(manager, node.name = welcome.name, "session with a manager");
         let mut log_streams = Streams::new();

@@ -63,7 +63,8 @@ impl Exchange {
             accept: MANIFESTS,
             ..Asked::default()
         };
-        let (mut content, mut expected) = (self.reference.content(), self.reference.digest);
+        let mut content = self.reference.content();
+        let mut expected = self.reference.digest;
         let (digest, manifest) = loop {
             let mut answer = self.ask(&format!("manifests/{content}"), &asked).await?;
             let found = answer.all(limits::MANIFEST_BYTES).await?;
@@ -147,7 +148,8 @@ impl Exchange {
         let turn = self.local.turn(digest);
         let _turn = turn.lock().await;
         let incoming = self.local.store.receive(digest, Some(size)).await?;
-        let (mut tries, mut before) = (0, 0);
+        let mut tries = 0;
+        let mut before = 0;
         while let Err(error) = self.download(digest, size, &incoming).await {
             tries = if incoming.written() > before { 1 } else { tries + 1 };
             before = incoming.written();

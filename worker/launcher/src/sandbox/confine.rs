@@ -170,7 +170,8 @@ fn writable(spec: &TaskSpec) -> Vec<&str> {
 
 /// Why the kernel did not execute any of the candidates.
 fn not_executed(error: nix::errno::Errno, spec: &TaskSpec, candidates: &[CString]) -> Refusal {
-    let (error, program) = (io::Error::from(error), &spec.argv[0]);
+    let error = io::Error::from(error);
+    let program = &spec.argv[0];
     let reason = candidates.iter().find_map(|path| unfit::reason(path));
     let reason = reason.map_or_else(String::new, |reason| format!("; {reason}"));
     let message = format!("could not execute the program: {error} ({program:?}){reason}");

@@ -253,7 +253,8 @@ impl Server {
     }
 
     fn answer(&mut self, asker: Asker, result: Result<Reply, Refusal>, descriptors: Vec<OwnedFd>) {
-        let (child, id) = (self.child(asker.program), asker.request);
+        let child = self.child(asker.program);
+        let id = asker.request;
         if child.runs == asker.run {
             child.tell(FromLauncher::Reply { id, result }, descriptors);
         }

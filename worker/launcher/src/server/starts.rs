@@ -100,7 +100,8 @@ impl Server {
             layers,
             offers: self.facts.offers.clone(),
         };
-        let (roles, label) = (&self.roles, Some(record.task.as_str()));
+        let roles = &self.roles;
+        let label = Some(record.task.as_str());
         let filters = [&roles.task_filters, &roles.supervisor_filters];
         let beside = [&self.state, &folder].into_iter().chain(filters);
         let beside = beside.chain(&start.secrets).chain(&disks);

@@ -72,7 +72,8 @@ fn make(
             Err(_) => unlinkat(folder, name, AtFlags::empty())?,
         }
     }
-    let (uid, gid) = (id(step.owner.0), id(step.owner.1));
+    let uid = id(step.owner.0);
+    let gid = id(step.owner.1);
     match &step.make {
         Make::Folder => {
             if step.before != Before::Folder {

@@ -123,7 +123,8 @@ impl Stage {
         disks: &[Disk],
         values: Option<impl Read>,
     ) -> Result<Stage, Refusal> {
-        let (spec, base) = (&task.spec, task.record.range.base());
+        let spec = &task.spec;
+        let base = task.record.range.base();
         let mapping = mapping.as_ref().map(AsFd::as_fd);
         let host = HostPlaces::open(&task.offers, spec, base)?;
         // By the current folder, not by descriptor: only that one moves along into a new mount namespace.
