@@ -90,7 +90,8 @@ pub async fn run(machine: Machine, config: Config, stop: impl Future<Output = ()
                 Ok(())
             }
         },
-        served = &mut server => served.context("the local socket failed").and(Err(anyhow!(ENDED))),
+        // It has nothing left to drain, and a future that has ended must not be polled again.
+        served = &mut server => return served.context("the local socket failed").and(Err(anyhow!(ENDED))),
         lived = live(node, machine.launcher.events, &standing, commands) => lived,
     };
     drop(drain);
