@@ -31,11 +31,11 @@ setup:
 
 # Test programs share what they compile with the debug build. `cargo test` rather than an extra runner: a fresh
 # toolchain has nothing else. Programs and tests are built in one go: by themselves, programs have fewer features of their packages, and all would be
-# compiled twice. One test more at once than there are processors: those of clusters wait half of the time.
+# compiled twice. Two tests run at once for each processor: those of clusters wait more than half of the time.
 test: setup
 	@bash scripts/setup.sh networks
 	cargo build --locked --workspace --bins --tests --examples
-	RUST_TEST_THREADS=$${RUST_TEST_THREADS:-$$(($$(nproc) + 1))} cargo test --locked --workspace --no-fail-fast
+	RUST_TEST_THREADS=$${RUST_TEST_THREADS:-$$((2 * $$(nproc)))} cargo test --locked --workspace --no-fail-fast
 
 # The speed of a real cluster, beside Debian's etcd. ONLY=write,kill measures some parts, QUICK=1 does it with few
 # repetitions, FORMAT=json prints JSON, which is kept in any case; FOLDER is on the disk to measure.

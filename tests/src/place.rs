@@ -29,10 +29,10 @@ pub struct Place {
 }
 
 impl Place {
-    /// Waits for a turn: one cluster more than the machine has processors, since each waits half of the time for something to
+    /// Waits for a turn: two clusters for each processor, since each waits more than half of the time for something to
     /// run out or to start. Many more would only slow each other down.
     pub fn take() -> Self {
-        let turns = available_parallelism().map_or(2, usize::from).min(MOST - 1) + 1;
+        let turns = (2 * available_parallelism().map_or(2, usize::from)).min(MOST);
         let (number, turn) = within(TURN, "a turn", || {
             let free = (0..turns).find_map(|number| Some((number, take_turn(number)?)));
             free.ok_or_else(|| "all are taken by other tests".into())
