@@ -59,9 +59,11 @@ impl Ground {
             Self::Namespaces { .. } => true,
             Self::Compose { .. } => !fault.fills_disk(),
             // All its nodes are on one network of this machine, or on others' machines; a service manager is there.
-            Self::Context { .. } => {
-                !matches!(fault.does, Does::Stops | Does::Unplugs | Does::FillsDisk) && !fault.is_of_network()
-            }
+            Self::Context { .. } => match fault.does {
+                Does::Stops | Does::Unplugs | Does::FillsDisk | Does::Cuts(_) | Does::Harms(_) => false,
+                Does::Kills | Does::LosesStore | Does::KillsAgent | Does::Pauses | Does::Starves => true,
+                Does::SetsClock(_) | Does::TakesDescriptors | Does::RotatesRoot | Does::Drains => true,
+            },
         }
     }
 

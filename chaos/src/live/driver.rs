@@ -19,8 +19,8 @@ use super::fault::{Does, Fault, Strike, Target, Whom};
 use super::journal::{Journal, Undo, Was};
 use super::judge::Done;
 use super::links::{self, Cut, Detour, Layout, Links};
-use super::proxy::{self, Harm};
 use super::record::{Record, What};
+use super::relay::{self, Harm};
 use super::watch::sample;
 use crate::client::{CALL, Client, node_update, rotation};
 
@@ -468,7 +468,7 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Opens a proxy for each other node's connections to one manager, which harms what goes through it.
+    /// Opens a relay for each other node's connections to one manager, which harms what goes through it.
     async fn detours(&self, one: &mut Active, layout: Layout, harm: Harm) -> anyhow::Result<Cut> {
         let own = self.cluster.own_address();
         let own = own.context("this program has no address in the nodes' network")?;
@@ -480,7 +480,7 @@ impl<'a> Driver<'a> {
             let listener = TcpListener::bind((own, 0)).await?;
             let through = listener.local_addr()?;
             let seed = self.client.dice.below(usize::MAX) as u64;
-            one.tasks.spawn(proxy::serve(listener, address, harm, seed));
+            one.tasks.spawn(relay::serve(listener, address, harm, seed));
             cut.detours.push(Detour { from, to, through });
         }
         Ok(cut)

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::links::{self, Cut, Layout};
-use super::proxy::Harm;
+use super::relay::Harm;
 
 /// Whom a kind of fault is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,7 +136,12 @@ impl Fault {
 
     /// Whether it is over as soon as it was done.
     pub(super) fn is_over_at_once(self) -> bool {
-        matches!(self.does, Does::KillsAgent | Does::RotatesRoot)
+        match self.does {
+            Does::KillsAgent | Does::RotatesRoot => true,
+            Does::Kills | Does::Stops | Does::LosesStore | Does::Pauses | Does::Starves => false,
+            Does::Unplugs | Does::Cuts(_) | Does::Harms(_) => false,
+            Does::FillsDisk | Does::SetsClock(_) | Does::TakesDescriptors | Does::Drains => false,
+        }
     }
 
     /// Whether it is a matter of the network between nodes.

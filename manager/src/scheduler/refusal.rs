@@ -174,10 +174,14 @@ impl Refusal {
 
     /// Whether it may end without a change of the spec or of what the node is: waiting is not in vain.
     pub(super) fn is_passing(&self) -> bool {
-        matches!(
-            self,
-            Self::NotReady | Self::Paused | Self::Draining | Self::VolumeLeaves { .. }
-        )
+        match self {
+            Self::NotReady | Self::Paused | Self::Draining | Self::VolumeLeaves { .. } => true,
+            Self::Cpu { .. } | Self::Memory { .. } | Self::Resource { .. } => false,
+            Self::Constraint { .. } | Self::SelfReported { .. } | Self::Enough { .. } => false,
+            Self::HostPort { .. } | Self::LowPort { .. } | Self::NoLimit { .. } | Self::NoCalls => false,
+            Self::VolumeElsewhere { .. } | Self::NoVolumeSize { .. } | Self::VolumeLost { .. } => false,
+            Self::NotGranted { .. } | Self::NotOffered { .. } => false,
+        }
     }
 
     /// The same without what is free at the moment.
@@ -200,7 +204,8 @@ impl fmt::Display for Refusal {
 pub(super) struct Fix {
     /// The service asks for something else, and this much is free where it is to ask for less. None: something is done to the node.
     pub(super) asks: Option<u64>,
-    /// Asking for less is nearer than a change of a node, that nearer than a change of what the service is.
+    /// From 0 to 9; the fix with the least effort is suggested. Waiting is 0, asking for less 1, one command 2 or 3, another
+    /// spec 4, a grant 5, and work on the node's machine 6 or more.
     pub(super) effort: u32,
     pub(super) text: String,
 }

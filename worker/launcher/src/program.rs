@@ -1,5 +1,5 @@
-//! The launcher's two long-lived children, worker and proxy. Each is started with one socket and almost no privileges, and is restarted when it
-//! ends.
+//! The launcher's two long-lived children, worker and proxy. Each is started with one socket and almost no privileges. The worker is
+//! restarted whenever it ends. The proxy is started, also after it ended, only when the worker asks for it.
 
 use crate::clock;
 use crate::connection::Connection;

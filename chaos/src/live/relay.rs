@@ -1,4 +1,4 @@
-//! A TCP proxy between two nodes that delays or corrupts what passes through it. The kernel may lack a device that does this.
+//! A TCP relay between two nodes that delays or corrupts what passes through it. The kernel may lack a device that does this.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -76,9 +76,9 @@ mod tests {
     async fn through(harm: Harm) -> (Vec<u8>, Vec<u8>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let to = listener.local_addr().expect("its own");
-        let proxy = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = proxy.local_addr().expect("its own");
-        tokio::spawn(serve(proxy, to, harm, 1));
+        let relay = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = relay.local_addr().expect("its own");
+        tokio::spawn(serve(relay, to, harm, 1));
         let sent: Vec<u8> = (0..200_000_u32).map(|it| it.to_le_bytes()[0]).collect();
         let mut client = TcpStream::connect(address).await.expect("connected");
         let copy = sent.clone();
