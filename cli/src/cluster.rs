@@ -313,7 +313,7 @@ impl Addresses {
             .parse()
             .is_ok_and(|it: SocketAddr| it.ip().is_unspecified());
         if is_all && self.advertise.is_none() {
-            let reason = format!("it listens on {listen}, which is no address that others can reach");
+            let reason = format!("it listens on {listen}, which other nodes cannot use as its address");
             let help = "add --advertise HOST:PORT; 'ip address' lists this machine's addresses";
             return Err(Refusal::new(Code::BadField, "--advertise", reason, help));
         }

@@ -84,7 +84,7 @@ impl Contexts {
         let reason = format!("there is no context '{chosen}'");
         let names = self.names()?;
         let help = match names.as_slice() {
-            [] => "there is none at all: 'bulkhead dev up' or 'bulkhead cluster init' makes one".into(),
+            [] => "no contexts exist yet: 'bulkhead dev up' or 'bulkhead cluster init' makes one".into(),
             names => format!("there are: {}", names.join(", ")),
         };
         Err(Refusal::new(Code::NoContext, "context", reason, help))

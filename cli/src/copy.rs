@@ -226,7 +226,9 @@ fn unpack(incoming: Incoming, target: &Path) -> io::Result<()> {
         let kind = entry.header().entry_type();
         // Anything else has no use here, and a task could mean harm by it.
         if (kind.is_dir() || kind.is_file() || kind.is_symlink()) && !entry.unpack_in(draft.path())? {
-            return Err(io::Error::other("the task sent a path that leads elsewhere"));
+            return Err(io::Error::other(
+                "the task sent a path that points outside the copy's destination",
+            ));
         }
     }
     for item in std::fs::read_dir(draft.path())? {

@@ -39,7 +39,7 @@ pub(crate) struct Exec {
     /// Sets a variable, in place of the task's
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = variable)]
     env: Vec<String>,
-    /// Name or number of a user of the image, with a group if need be [default: the task's]
+    /// Name or number of a user of the image, optionally with a group [default: the task's]
     #[arg(short, long, value_name = "USER[:GROUP]")]
     user: Option<String>,
     /// Folder to begin in [default: the task's]
@@ -51,7 +51,7 @@ pub(crate) struct Exec {
     /// Fails unless this command runs in a terminal; if it does, the program gets one even without this flag
     #[arg(short, long = "tty", visible_alias = "terminal", id = "terminal")]
     terminal: bool,
-    /// Nothing more: the program always reads what this command reads
+    /// Has no effect: stdin is always passed on to the program
     #[arg(short, long, hide = true)]
     interactive: bool,
 }

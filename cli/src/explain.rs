@@ -54,7 +54,7 @@ fn call(call: &CallVerdict) -> String {
         ("", _) if call.answering == 1 => format!("calls {place}: one replica answers{only}"),
         ("", _) => format!("calls {place}: {} replicas answer{only}", call.answering),
         (why, "") => format!("calls {place}: refused, {why}"),
-        (why, fix) => format!("calls {place}: refused, {why}; to let it: {fix}"),
+        (why, fix) => format!("calls {place}: refused, {why}; to allow it: {fix}"),
     }
 }
 

@@ -163,7 +163,7 @@ impl Publish {
         let targets = range(self.target.as_deref().ok_or("target is missing")?)?;
         let hosts = self.host.as_deref().map(range).transpose()?;
         if hosts.as_ref().is_some_and(|it| it.len() != targets.len()) {
-            return Err("there are not as many ports on both sides".to_owned());
+            return Err("the two port ranges differ in length".to_owned());
         }
         let mut like = PublishedPort {
             udp: self.udp,
@@ -210,7 +210,7 @@ pub(crate) fn published_ports(text: &str) -> Result<Vec<PublishedPort>, Refusal>
 fn address(text: &str) -> Result<IpAddr, String> {
     let bare = text.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
     let address = bare.unwrap_or(text).parse();
-    match address.map_err(|_| format!("'{text}' is no address"))? {
+    match address.map_err(|_| format!("'{text}' is not an IP address"))? {
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Err(format!(
             "'{text}' is not one address: leave it out, and have the workers publish on it with --publish-address"
         )),
@@ -228,7 +228,7 @@ fn range(text: &str) -> Result<std::ops::Range<u32>, String> {
     let (first, last) = (port(first)?, port(last)?);
     match first <= last {
         true => Ok(first..last + 1),
-        false => Err(format!("'{text}' ends before it begins")),
+        false => Err(format!("'{text}' is a range whose end is below its start")),
     }
 }
 
@@ -237,7 +237,9 @@ pub(crate) fn host_port(text: &str) -> Result<HostPort, String> {
     let port = text.strip_suffix("/udp").unwrap_or(text);
     match port.strip_suffix("/tcp").unwrap_or(port).parse() {
         Ok(port @ 1..) => Ok(HostPort::new(port, text.ends_with("/udp"))),
-        _ => Err(format!("'{text}' is no port; write one like 80 or 53/udp")),
+        _ => Err(format!(
+            "'{text}' is not a valid port; write one like 80 or 53/udp"
+        )),
     }
 }
 

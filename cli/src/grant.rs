@@ -84,7 +84,7 @@ pub(crate) struct Create {
 
 fn lifetime(text: &str) -> Result<Duration, String> {
     match quantity::duration(text) {
-        Ok(Duration::ZERO) => Err("a grant has to last for a while".into()),
+        Ok(Duration::ZERO) => Err("a grant needs a duration greater than zero".into()),
         read => read.map_err(|refusal| refusal.one_line()),
     }
 }
@@ -102,8 +102,7 @@ async fn create(asked: Create, app: &mut App<'_>) -> Result<(), Refusal> {
     let host_network = matches!(asked.what, What::HostNetwork);
     let path = asked.path.unwrap_or_default();
     if path.is_empty() != host_network || matches!(asked.what, What::Device) != is_device(&path) {
-        let reason =
-            "folders and devices have a path, those of devices begin with /dev/, and the network has none";
+        let reason = "a folder needs a path, a device needs one under /dev/, and host-network takes no path";
         let help = "write host-folder /srv/media, device /dev/ttyUSB0, or host-network";
         return Err(Refusal::new(Code::BadField, "grant", reason, help));
     }

@@ -13,7 +13,9 @@ static ALLOCATOR: zeroizing_alloc::ZeroAlloc<std::alloc::System> =
 fn main() -> ExitCode {
     bulkhead_cli::complete::answer();
     if let Err(error) = bulkhead_cli::scrub::ticket(std::env::args_os()) {
-        eprintln!("bulkhead: cannot start anew without the ticket on its line: {error}; use --ticket-file");
+        eprintln!(
+            "bulkhead: cannot restart itself to hide the ticket from its command line: {error}; use --ticket-file"
+        );
         return ExitCode::FAILURE;
     }
     let (mut out, mut err) = (std::io::stdout().lock(), std::io::stderr().lock());

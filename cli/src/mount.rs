@@ -8,7 +8,8 @@ use crate::field::{plain_path, refuse};
 use crate::quantity::size;
 use crate::refusal::Refusal;
 
-const VOLUME: &str = "write NAME:/path or NAME:/path:ro; a path alone is a folder that goes with its task";
+const VOLUME: &str =
+    "write NAME:/path or NAME:/path:ro; a path alone is a folder that is deleted with its task";
 const MOUNT: &str = "write type=volume,source=NAME,target=/path[,readonly], type=tmpfs,target=/path[,tmpfs-size=64m] or type=bind,source=/path,target=/path[,readonly]";
 
 /// Stands in a volume's name for the number of the replica.
@@ -64,7 +65,7 @@ pub(crate) fn clear(spec: &mut ServiceSpec, path: &str) {
 
 /// A folder of the host, which the cluster has to grant.
 fn of_host(place: &str, source: &str, path: &str, read_only: bool) -> Result<Mount, Refusal> {
-    const HELP: &str = "a folder of the host is a whole path, like /srv/media; for one of the cluster's own name a volume: NAME:/path";
+    const HELP: &str = "a folder of the host needs an absolute path, like /srv/media; for storage that the cluster manages, name a volume: NAME:/path";
     if source != "/" {
         plain_path(place, source, HELP)?;
     }

@@ -27,10 +27,10 @@ pub(crate) enum NetworkVerb {
         /// A label, key=value
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
         label: Vec<Label>,
-        /// For habits from Docker: there is one kind of network
+        /// Accepted for compatibility with Docker: there is one kind of network
         #[arg(short, long, hide = true)]
         driver: Option<String>,
-        /// For habits from Docker: it has no effect
+        /// Accepted for compatibility with Docker: it has no effect
         #[arg(long, hide = true)]
         attachable: bool,
     },

@@ -23,8 +23,8 @@ pub(crate) enum PolicyVerb {
     /// Says which requests others may send to a service. Its tasks run on
     ///
     /// FILE is JSON: [{"permission": {"method": "GET", "resource": "/user/.*"}, "allow": ["web"]}]. The resource is a regular
-    /// expression for the whole path. A service that a permission names may call, and send what its permissions let, nothing else.
-    /// '@outside' stands for whoever comes by a published port; the method CONNECT with a resource like tcp/5432 lets everything on
+    /// expression for the whole path. A service that a permission names may call, and send what its permissions allow, nothing else.
+    /// '@outside' stands for whoever comes by a published port; the method CONNECT with a resource like tcp/5432 allows everything on
     /// that port.
     Set {
         /// Name or id
@@ -254,7 +254,7 @@ async fn why(app: &App<'_>, service: &str, caller: &str, request: &Request) -> R
         (Exit::Done, _) if !caller.calls.iter().any(|it| it.service == spec.name) => {
             let caller = &caller.name;
             let name = &spec.name;
-            let why = format!("'{name}' would let it, but '{caller}' has no --calls {name}");
+            let why = format!("'{name}' would allow it, but '{caller}' has no --calls {name}");
             (Exit::Denied, format!("refused: {why}"))
         }
         judged => judged,
@@ -351,7 +351,7 @@ async fn suggest(app: &mut App<'_>, service: String) -> Result<(), Refusal> {
     let permissions = suggested(&name, &answer.calls);
     let to_it = || answer.calls.iter().filter(|it| it.called == name);
     if to_it().any(|it| it.request == "…") {
-        app.say("some callers sent requests of more kinds than are counted apart: add permissions for those");
+        app.say("some callers sent requests of more kinds than can be recorded separately: add permissions for those");
     }
     if permissions.is_empty() {
         let help = format!("let its callers work for a while after 'bulkhead policy set {name} --audit'");
@@ -369,7 +369,7 @@ async fn suggest(app: &mut App<'_>, service: String) -> Result<(), Refusal> {
     }
     let mut allowed = permissions.iter().flat_map(|it| &it.allow);
     if allowed.any(|it| it == policy::OUTSIDE) {
-        app.say("published ports take only what permissions for '@outside' let: without any, they take everything");
+        app.say("published ports accept only what permissions for '@outside' allow; with no such permission, they accept everything");
     }
     for missing in &answer.missing {
         app.say(&format!("no answer from: {missing}"));

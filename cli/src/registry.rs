@@ -114,7 +114,7 @@ fn trust(it: &Registry) -> &'static str {
     match (it.plain_http, it.ca.is_empty()) {
         (true, _) => "plain HTTP",
         (false, true) => "the web's authorities",
-        (false, false) => "an authority of its own",
+        (false, false) => "a custom CA",
     }
 }
 

@@ -20,7 +20,7 @@ const FLAG: &str = "--ticket";
 
 /// What is said to whoever does it.
 const WARNING: &str = "warning: a ticket on the command line can be read by every user of this machine and stays in the \
-                       shell's history; use --ticket-file FILE, or '-' and a pipe. It is off the line now.";
+                       shell's history; use --ticket-file FILE, or '-' and a pipe. It has now been removed from the process list.";
 
 /// Starts this program again without the ticket, where one is on its line; else returns.
 ///

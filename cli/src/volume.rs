@@ -139,7 +139,12 @@ async fn export(app: &mut App<'_>, volume: String) -> Result<(), Refusal> {
 async fn import(app: &mut App<'_>, volume: String, node: Option<String>) -> Result<(), Refusal> {
     if app.environment.stdin_terminal {
         let help = "'bulkhead volume import NAME < FILE' reads what 'volume export' or tar wrote";
-        return Err(Refusal::new(Code::BadField, "input", "there is no archive", help));
+        return Err(Refusal::new(
+            Code::BadField,
+            "input",
+            "no archive was given on stdin",
+            help,
+        ));
     }
     let mut connection = app.connect()?;
     match create(&mut connection, asked(volume.clone(), node)).await {

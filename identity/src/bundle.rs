@@ -435,7 +435,7 @@ pub enum VerifyError {
     },
     /// A manager that this node does not know by its key.
     #[error(
-        "it proves no key of a manager that this node knows: manager {0} shows an outdated key, or was removed"
+        "its key belongs to no manager that this node knows: manager {0} shows an outdated key, or was removed"
     )]
     UnknownManager(bulkhead_proto::NodeId),
     /// A chain that is too long.

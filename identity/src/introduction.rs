@@ -70,7 +70,7 @@ pub enum Doubt {
     Refused(String),
     /// Not enough of them answer.
     #[error(
-        "{answered} of the managers that it knew answer, and {needed} are needed to believe who the managers are"
+        "{answered} of the managers that it knew answer, and {needed} are needed to confirm who the managers are"
     )]
     Few {
         /// Those that answered.

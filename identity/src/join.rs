@@ -280,7 +280,7 @@ impl Joiner<'_> {
         let answer = answered.answer;
         let named = answered.bundle.ders();
         let useless = |what: &str| {
-            let message = format!("the manager at {address} gave a certificate that is of no use: {what}");
+            let message = format!("the manager at {address} gave a certificate that cannot be used: {what}");
             let hint = "the manager may run another version; read its log before joining again, since the ticket was used";
             JoinError::Final(failure(Code::JoinFailed, message, hint))
         };
@@ -296,7 +296,7 @@ impl Joiner<'_> {
         let wanted = self.request.role;
         let got = certificate.subject().role;
         if got != wanted {
-            let message = format!("the ticket makes a {got}, and this program is a {wanted}");
+            let message = format!("the ticket is meant for a {got}, and this program is a {wanted}");
             let hint = "make a ticket of this program's role: bulkhead cluster ticket create --role ROLE";
             return Err(JoinError::Final(failure(Code::TicketRole, message, hint)));
         }
@@ -340,7 +340,7 @@ fn compare_clocks(ours_ms: i64, theirs_ms: i64) -> Result<(), JoinError> {
     let ours = time_text(ours_ms);
     let theirs = time_text(theirs_ms);
     let message = format!("this machine's clock says {ours}, the manager's says {theirs}");
-    let hint = "set both clocks, best by NTP, then join again; this manager did not hear the ticket";
+    let hint = "set both clocks, best by NTP, then join again; this manager was not sent the ticket";
     Err(JoinError::Unavailable(failure(Code::ClockSkew, message, hint)))
 }
 

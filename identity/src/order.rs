@@ -78,7 +78,7 @@ pub enum Difference {
     #[error("it names another issuer than the root")]
     Issuer,
     /// The root's key did not sign it.
-    #[error("its signature is not of the root's key")]
+    #[error("its signature was not made with the root's key")]
     Signature,
 }
 

@@ -43,7 +43,7 @@ pub enum RecoveryKeyError {
     #[error("a recovery key reads {PREFIX}<58 characters>, this does not")]
     Shape,
     /// A character is wrong.
-    #[error("this recovery key is mistyped or cut: its last characters do not fit the others")]
+    #[error("this recovery key is mistyped or truncated: its checksum is wrong")]
     Check,
     /// Another length, on the wire.
     #[error("a recovery key has {RECOVERY_KEY_BYTES} bytes")]

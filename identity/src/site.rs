@@ -28,7 +28,7 @@ pub enum SiteError {
     #[error("it has no private key in PEM that is not encrypted; append that to the certificate")]
     NoKey,
     /// The key is another one's, or of a kind that is not supported.
-    #[error("its key does not fit the first certificate, which has to be the site's own")]
+    #[error("its key does not match the first certificate, which has to be the site's own")]
     Unfit(#[source] rustls::Error),
 }
 

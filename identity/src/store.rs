@@ -377,13 +377,13 @@ fn key_file(
 }
 
 fn manager_part(record: ManagerRecord, secrets: &Secrets) -> Result<ManagerPart, &'static str> {
-    let secret = |bytes: &[u8]| Unswapped::copied(bytes).ok_or("one of its store keys has another length");
+    let secret = |bytes: &[u8]| Unswapped::copied(bytes).ok_or("one of its store keys has the wrong length");
     let former = Some(&secrets.former_data_key).filter(|key| !key.is_empty());
     let store = record.store.try_into();
     Ok(ManagerPart {
         member: MemberId(record.member),
         epoch: record.epoch,
-        store: store.map_err(|_| "its store id has another length")?,
+        store: store.map_err(|_| "its store id has the wrong length")?,
         made: record.made,
         data_key: secret(&secrets.data_key)?,
         former_data_key: former.map(|key| secret(key)).transpose()?,

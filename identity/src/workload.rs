@@ -70,7 +70,7 @@ pub enum WorkloadError {
     #[error("a task's certificate has one alternative name, a URI; this one does not")]
     Certificate,
     /// No issuer of this cluster signed it, or its time is over.
-    #[error("no issuer of this cluster vouches for the certificate, or its time is over")]
+    #[error("no issuer of this cluster vouches for the certificate, or it has expired")]
     Untrusted,
     /// Too many issuers, or one that is no certificate.
     #[error("the list of issuers is empty, too long, or holds something that is not a certificate")]

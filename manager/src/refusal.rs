@@ -52,7 +52,7 @@ pub fn not_proposed(error: &ProposeError) -> Status {
         ProposeError::TooLarge { .. } => (Code::OverLimit, "make it smaller"),
         ProposeError::Unknown => (
             Code::OutcomeUnknown,
-            "ask again with the same request id, or look whether it was made",
+            "ask again with the same request id, or check whether the change was made",
         ),
     };
     code.refuse(error.to_string(), hint)
@@ -63,7 +63,7 @@ pub(crate) fn overtaken() -> Status {
     refuse(
         Code::Busy,
         tonic::Code::Aborted,
-        "other changes came before this one each time",
+        "every attempt conflicted with a concurrent change",
         "try again",
     )
 }

@@ -41,7 +41,7 @@ const HEALTH_RETRIES: u32 = 1_000;
 const DAY_MS: u64 = 86_400_000;
 /// Where a task's own mounts are.
 const RESERVED: [&str; 5] = ["/proc", "/sys", "/dev", "/run/secrets", "/workload-api.sock"];
-const PLAIN_PATH: &str = "write it from '/', without '.', '..' or '//'";
+const PLAIN_PATH: &str = "write an absolute path, without '.', '..' or '//'";
 
 /// One thing that is wrong with a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -175,7 +175,11 @@ impl Check {
     fn kernel_text(&mut self, field: &str, text: &str, most_bytes: usize) {
         self.at_most(field, text.len(), most_bytes);
         if text.contains('\0') {
-            self.add(field, "it has a zero byte", "the kernel takes none; remove it");
+            self.add(
+                field,
+                "it has a zero byte",
+                "the kernel does not accept zero bytes; remove it",
+            );
         }
     }
 
@@ -261,7 +265,7 @@ impl Check {
         };
         if !user.is_empty() && !user.splitn(2, ':').all(is_good) {
             let hint = "write USER or USER:GROUP, each a name of the image or an id from 0 to 65534";
-            self.add("user", format!("{} is no user", quoted(user)), hint);
+            self.add("user", format!("{} is not a valid user", quoted(user)), hint);
         }
     }
 
@@ -295,8 +299,8 @@ impl Check {
             if !is_device(&folder.source) {
                 self.mount_point(&field, &folder.path);
             } else if !is_plain_path(&folder.path) || !is_device_place(&folder.path) {
-                let what = format!("{} is no place for a device", quoted(&folder.path));
-                let hint = "choose a path in /dev, like that on the host, that no task has without it";
+                let what = format!("{} is not a valid path for a device", quoted(&folder.path));
+                let hint = "choose a path in /dev, such as the device's path on the host, other than the standard devices of a task";
                 self.add(&field, what, hint);
             }
             if !is_host_path(&folder.source) {
@@ -412,7 +416,7 @@ impl Check {
                 it.service == call.alias || (it.alias == call.alias && it.service != call.service)
             };
             if !call.alias.is_empty() && spec.calls.iter().any(means) {
-                let what = format!("{} would mean two services", quoted(&call.alias));
+                let what = format!("{} would refer to two services", quoted(&call.alias));
                 self.add(&field, what, "choose another alias");
             }
         }
@@ -548,7 +552,7 @@ impl Check {
     fn rollout(&mut self, spec: &ServiceSpec) {
         let restart = spec.restart.unwrap_or_default();
         if wire::RestartCondition::try_from(restart.condition).is_err() {
-            let what = format!("{} is no condition", restart.condition);
+            let what = format!("{} is not a valid condition", restart.condition);
             self.add("restart.condition", what, "use none, on-failure or any");
         }
         self.at_most("restart.delay", restart.delay_ms, DAY_MS);
@@ -566,7 +570,7 @@ impl Check {
         for (field, key) in self.each("spread", &spec.spread, 4) {
             if key.is_empty() || key.len() > limits::LABEL_CHARS {
                 let hint = "write the key of a label that nodes have, like zone";
-                self.add(&field, format!("{} is no label's key", quoted(key)), hint);
+                self.add(&field, format!("{} is not a valid label key", quoted(key)), hint);
             }
         }
         self.at_most("restart.window", restart.window_ms, DAY_MS);
@@ -619,7 +623,7 @@ impl Check {
             self.plain_path("working_dir", &spec.working_dir);
         }
         if spec.stop_signal > 64 {
-            let what = format!("{} is no signal", spec.stop_signal);
+            let what = format!("{} is not a valid signal", spec.stop_signal);
             self.add("stop_signal", what, "use 1 to 64");
         }
         if spec.sandbox() == wire::Sandbox::Restricted && !spec.capabilities_added.is_empty() {

@@ -91,19 +91,19 @@ pub enum Guards {
 pub enum ConstraintError {
     /// Nothing that compares.
     #[error(
-        "'{0}' compares nothing; write for example node.labels.zone==eu, or with !=, >=, <=, 'in a,b' or 'exists'"
+        "'{0}' has no comparison operator; write for example node.labels.zone==eu, or with !=, >=, <=, 'in a,b' or 'exists'"
     )]
     Operator(String),
     /// The left side names nothing we know.
     #[error(
-        "'{0}' is no attribute of a node; known: node.id, node.name, node.hostname, node.role, node.labels.<key>"
+        "'{0}' is not an attribute of a node; known: node.id, node.name, node.hostname, node.role, node.labels.<key>"
     )]
     Attribute(String),
     /// A number is due.
-    #[error("'{0}' is no number")]
+    #[error("'{0}' is not a number")]
     Number(String),
     /// Only a label may be there or not.
-    #[error("every node has '{0}'; only a label may exist or not")]
+    #[error("every node has '{0}'; 'exists' applies only to labels")]
     Exists(String),
     /// The right side is empty.
     #[error("the value after '{0}' is empty")]

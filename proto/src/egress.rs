@@ -66,7 +66,7 @@ impl EgressError {
         match self {
             Self::Port(_) => "write HOST:PORT, like api.example.com:443, or 'any' for everything outside",
             Self::Host(_) => {
-                "write a name, *.NAME, an address like 10.1.2.3 or a network like 10.1.2.0/24; what has IPv6 only is called by its name"
+                "write a name, *.NAME, an address like 10.1.2.3 or a network like 10.1.2.0/24; for an IPv6-only host, use its name"
             }
             Self::Inward(_) => {
                 "call another service with --calls; a program that runs on a node itself cannot be called, so run it as a service"

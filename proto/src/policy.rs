@@ -175,22 +175,22 @@ pub fn callers(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PermissionError {
     /// Neither a method of HTTP nor `*`.
-    #[error("'{0}' is no method")]
+    #[error("'{0}' is not a valid method")]
     Method(String),
     /// Not a regular expression, or one that takes too much memory.
-    #[error("'{0}' is no regular expression for a path: {1}")]
+    #[error("'{0}' is not a valid regular expression for a path: {1}")]
     Resource(String, String),
     /// It can match no path.
     #[error("'{0}' does not begin with '/', as every path does")]
     Relative(String),
     /// `/*`, which a regular expression takes for any number of `/`.
-    #[error("'{0}' has a '*' where a path has a name, and matches none")]
+    #[error("'{0}' has a '*' in place of a path segment, which is not a wildcard here")]
     Star(String),
     /// It goes on after the path.
     #[error("'{0}' has a query, which does not belong to the path")]
     Query(String),
     /// Not the port of a connection.
-    #[error("'{0}' is no port of a connection")]
+    #[error("'{0}' is not a valid port for CONNECT")]
     Port(String),
 }
 
@@ -199,14 +199,14 @@ impl PermissionError {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Method(_) => {
-                "write it in capital letters, like GET; '*' is any method of HTTP, and CONNECT all that is said on a port"
+                "write it in capital letters, like GET; '*' is any method of HTTP, and CONNECT covers all traffic on a port"
             }
             Self::Resource(..) => "write a path, in which '.*' stands for anything, like /user/.*",
             Self::Relative(_) => "write the whole path, like /user/.*",
             Self::Star(_) => {
                 "it is a regular expression: write /user/[^/]+ for one name, and /user/.* for all that is below"
             }
-            Self::Query(_) => "leave out '?' and what follows: requests are let with any query",
+            Self::Query(_) => "leave out '?' and what follows: requests are allowed with any query",
             Self::Port(_) => "with the method CONNECT write tcp/PORT or udp/PORT, like tcp/5432",
         }
     }

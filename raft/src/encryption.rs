@@ -93,7 +93,9 @@ pub enum FrameError {
     #[error("a frame cannot hold {0} bytes")]
     Length(u32),
     /// The cipher refused it, which does not tell why.
-    #[error("the frame does not open: it is damaged, belongs elsewhere, or was sealed under another key")]
+    #[error(
+        "the frame cannot be decrypted: it is damaged, belongs elsewhere, or was sealed under another key"
+    )]
     Refused,
 }
 

@@ -118,7 +118,7 @@ async fn attend(
                         let is_full = asked.len() >= QUESTIONS;
                         asked.spawn(async move {
                             let answer = match is_full {
-                                true => To::Failure("too many questions to the managers at once; ask again".into()),
+                                true => To::Failure("too many requests to the managers at once; ask again".into()),
                                 false => answer(connected, question).await,
                             };
                             (number, answer)

@@ -45,7 +45,7 @@ pub(crate) fn asked(request: wire::ExecRequest) -> anyhow::Result<(Request, Opti
         let request = Request::CopyVolume {
             volume: assignment::volume(request.volume_id[..].try_into()?),
             bytes: request.volume_bytes,
-            copy: copy.context("the request has no way to copy")?,
+            copy: copy.context("the request does not say in which direction to copy")?,
         };
         return Ok((request, key));
     }

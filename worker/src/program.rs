@@ -144,7 +144,7 @@ async fn clear(config: &Config, runtime: &Runtime) -> anyhow::Result<()> {
             }
             for status in tasks {
                 let task = status.task.clone();
-                tracing::warn!(task.id = %task, "removing a task that no cluster wants");
+                tracing::warn!(task.id = %task, "removing a task that belongs to no cluster");
                 if !status.is_alive() {
                     runtime.done(Request::Remove { task }).await?;
                 } else {

@@ -290,7 +290,7 @@ async fn drive(
             match message {
                 FromLauncher::Reply { id, result } => answer(id, result.map(|reply| (reply, descriptors))),
                 FromLauncher::Event(event) => events.try_send(event).unwrap_or_else(|_| {
-                    tracing::warn!("an event of the launcher found no room; the next listing tells the same");
+                    tracing::warn!("an event of the launcher was dropped because the queue is full; the next listing makes up for it");
                 }),
             }
         }

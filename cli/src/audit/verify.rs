@@ -59,7 +59,10 @@ async fn read(connection: &mut Connection) -> Result<Option<Log>, Refusal> {
         let head = answer.head.as_ref().and_then(Head::from_wire);
         let anchor = answer.anchor.as_ref().and_then(Head::from_wire);
         let (Some(head), Some(anchor)) = (head, anchor) else {
-            return Err(broken(LOG, "the manager's answer names no head"));
+            return Err(broken(
+                LOG,
+                "the manager's answer does not include the head of the audit log",
+            ));
         };
         if first {
             log.anchor = anchor;
@@ -139,7 +142,7 @@ pub(super) async fn run(
 fn said(Answered { who, status }: Answered) -> Said {
     let head = status.and_then(|status| {
         let head = status.audit.as_ref().and_then(Head::from_wire);
-        head.ok_or_else(|| "it names no head: it is of an older version".to_owned())
+        head.ok_or_else(|| "it reports no audit log head, because it runs an older version".to_owned())
     });
     Said { who, head }
 }
@@ -166,7 +169,7 @@ fn judge(log: &Log, said: &[Said], earlier: Option<Head>) -> Result<Verdict, Ref
             Ok(its) if its.sequence < log.anchor.sequence => Stand::Behind(its.sequence),
             Ok(its) if hash_at(its.sequence) == Some(its.hash) => Stand::Agrees(its.sequence),
             Ok(Head { sequence, .. }) => {
-                let why = format!("{who} has another record {sequence} than the manager that was read");
+                let why = format!("{who} has a different record {sequence} from the manager that was read");
                 return Err(broken(who, why));
             }
         };
@@ -190,7 +193,7 @@ fn before(anchor: &Head, head: &Head, earlier: Head, hash: Option<[u8; 32]>) -> 
     let last = head.sequence;
     if kept < anchor.sequence {
         let why = format!("the head is of record {kept}, and managers keep the records from {first} on");
-        let help = "verify against a newer head; print one more often than the log turns over, with 'bulkhead audit --verify -q'";
+        let help = "verify against a newer head; print one more often than old records are deleted, with 'bulkhead audit --verify -q'";
         return Err(Refusal::new(Code::Compacted, "--head", why, help));
     }
     if kept > last {
@@ -198,7 +201,7 @@ fn before(anchor: &Head, head: &Head, earlier: Head, hash: Option<[u8; 32]>) -> 
         return Err(broken("--head", why));
     }
     if hash != Some(earlier.hash) {
-        let why = format!("record {kept}, or one before it, is not what it was");
+        let why = format!("record {kept}, or one before it, has been altered");
         return Err(broken("--head", why));
     }
     Ok(())
@@ -221,7 +224,7 @@ fn people(verdict: &Verdict) -> String {
     for (who, stand) in &verdict.managers {
         let stand = match stand {
             Stand::Agrees(sequence) => format!("has the same, up to {sequence}"),
-            Stand::Ahead => "is further than what was read; not compared".to_owned(),
+            Stand::Ahead => "is ahead of the records that were read; not compared".to_owned(),
             Stand::Behind(sequence) => format!("is at {sequence}, before what is kept; not compared"),
             Stand::Silent(why) => format!("not compared: {why}"),
         };

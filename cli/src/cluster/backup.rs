@@ -70,7 +70,7 @@ pub(super) async fn run(verb: BackupVerb, app: &mut App<'_>) -> Result<(), Refus
         },
         BackupVerb::Verify { file, recovery_key } => {
             let shown = whole(&file, &recovery_key::read(&recovery_key, app)?)?;
-            app.say("every chunk opens, and the state in it is whole");
+            app.say("every chunk decrypts, and the state in it is complete");
             shown.show(app)
         }
     }

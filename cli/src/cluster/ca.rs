@@ -58,7 +58,7 @@ pub(crate) struct Rotate {
     /// How long to wait for nodes; a node that misses the deadline can enrol again with its key for 30 days
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration_in(limits::ROTATION_DEADLINES))]
     deadline: Duration,
-    /// The old root's key is known to others: nothing leads from the old root to the new one, so that who is away must
+    /// The old root's key is known to others: the new root is not cross-signed, so nodes that are offline must
     /// join again
     #[arg(long)]
     compromised: bool,
@@ -180,7 +180,7 @@ async fn show(connection: &mut Connection, app: &mut App<'_>) -> Result<(), Refu
 
 async fn rotate(options: Rotate, app: &mut App<'_>) -> Result<(), Refusal> {
     if options.compromised {
-        app.confirm("Rotate without a way from the old root? Nodes that are down now must join again")?;
+        app.confirm("Rotate without cross-signing by the old root? Nodes that are down now must join again")?;
     }
     let root = options.ca_cert.map(|path| read(&path, pem::certificate));
     let root_key = options.ca_key.map(|path| read(&path, pem::private_key));
@@ -217,7 +217,7 @@ async fn watch_rotation(connection: &mut Connection, app: &mut App<'_>) -> Resul
             if next.is_empty() || status.issuer == next {
                 return Ok(());
             }
-            let reason = "the rotation was cancelled: the old root signs on";
+            let reason = "the rotation was cancelled: the old root signs on as before";
             let help = "'bulkhead cluster ca rotate' begins another";
             return Err(Refusal::new(Code::Conflict, ROTATE, reason, help));
         }

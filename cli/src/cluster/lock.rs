@@ -32,7 +32,7 @@ const TAKEN_UP: Duration = Duration::from_secs(10);
 const KEY: &str = "unlock key";
 /// What is said whenever a new unlock key is printed.
 pub(super) const KEEP_IT: &str =
-    "keep this unlock key where no manager is: without it a manager that starts again is of no use";
+    "keep this unlock key away from the managers: without it a restarted manager cannot be unlocked";
 
 /// Flags of `cluster unlock`.
 #[derive(Debug, Args)]
@@ -51,7 +51,7 @@ pub(crate) enum UnlockKeyVerb {
         #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
         generation: Option<u32>,
     },
-    /// Makes a new unlock key and prints it; managers that run take it up by themselves
+    /// Makes a new unlock key and prints it; running managers switch to it automatically
     Rotate,
 }
 
@@ -115,7 +115,7 @@ pub(super) async fn taken_up(
         let status = connection.status().await?;
         if status.unlock_generation != generation {
             let reason = "autolock was changed meanwhile";
-            let help = "'bulkhead cluster status' shows it as it is";
+            let help = "'bulkhead cluster status' shows the current setting";
             return Err(Refusal::new(Code::Conflict, "autolock", reason, help));
         }
         let mut late = status.members;
@@ -164,7 +164,7 @@ pub(super) async fn unlock(options: Unlock, app: &mut App<'_>) -> Result<(), Ref
             let needed = older.generation();
             let given = key.generation();
             app.say(&format!(
-                "it is locked with unlock key {needed}, not {given}: the cluster showed that one"
+                "it is locked with unlock key {needed}, not {given}: use the key with that number"
             ));
             send(&program, &older).await?
         }

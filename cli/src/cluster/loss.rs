@@ -190,14 +190,14 @@ fn say_consequences(app: &mut App<'_>, raised: &Raised) {
         ));
     }
     if !forgotten.is_empty() {
-        app.say(&format!("forgotten, and their keys are dead: {forgotten}"));
+        app.say(&format!("forgotten, and their keys are revoked: {forgotten}"));
     }
     if raised.new_root {
-        let said = "the root is new, since its signer outside cannot know this manager: everyone joins again with a ticket";
+        let said = "the root is new, since its external signer does not know this manager: everyone joins again with a ticket";
         app.say(&text::joined(&[said, &workers], ": the workers and standbys "));
     } else if !workers.is_empty() {
         let until = text::date(raised.return_until);
-        app.say(&format!("come back by themselves: {workers}; with a key that this state does not know yet only until {until}"));
+        app.say(&format!("come back by themselves: {workers}; those whose key is newer than this state can do so only until {until}"));
     }
     if raised.tickets > 0 {
         app.say(&format!("void: {} tickets", raised.tickets));

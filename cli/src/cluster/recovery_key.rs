@@ -28,7 +28,7 @@ const KEY: &str = "recovery key";
 pub(crate) enum RecoveryKeyVerb {
     /// Makes the key, at a manager's --socket: its private half in a file of yours, its public half in the cluster
     Create {
-        /// The new file; keep it away from the managers, and more than once
+        /// The new file; keep it away from the managers, in more than one copy
         #[arg(short, long, value_name = "FILE")]
         output: PathBuf,
         /// Replaces an existing key; older backups still need the old one

@@ -97,7 +97,12 @@ pub(super) async fn start(folder: &Folder, names: &[String], app: &mut App<'_>) 
         let runs = folder.group_of(&cluster, node).populated();
         if runs.map_err(|e| unusable(folder.path(), &e))? {
             let help = "'bulkhead dev status' shows the nodes";
-            return Err(Refusal::new(Code::DevRunning, name, "this node runs", help));
+            return Err(Refusal::new(
+                Code::DevRunning,
+                name,
+                "this node is already running",
+                help,
+            ));
         }
         simulated::starts(folder, node);
         unit::spawn(folder, node)?;
@@ -225,7 +230,7 @@ pub(super) async fn down(folder: &Folder, app: &mut App<'_>) -> Result<Exit, Ref
 /// Has a launcher delete its folder, in which files are of users that it alone may act for, and what it keeps outside: control groups and
 /// claimed ids.
 fn delete(data: &Path) -> Result<(), Refusal> {
-    let help = "mend it, and run 'bulkhead dev down' again";
+    let help = "fix the cause, and run 'bulkhead dev down' again";
     let refuse = |reason: String| about(data, Code::DevFailed, reason, help);
     let output = std::process::Command::new(unit::program(Kind::Worker.program())?)
         .arg("--data")

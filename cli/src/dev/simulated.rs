@@ -111,7 +111,13 @@ pub(super) async fn begin(
             tokio::time::sleep(LOOK * 25).await;
         }
     };
-    within(READY, node, "not all have a session", ready).await
+    within(
+        READY,
+        node,
+        "not all simulated workers have connected to a manager",
+        ready,
+    )
+    .await
 }
 
 fn write_for(path: &Path, bytes: &[u8], uid: u32) -> std::io::Result<()> {

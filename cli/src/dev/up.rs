@@ -40,7 +40,7 @@ pub(super) struct Up {
     /// Manager programs that wait to be promoted
     #[arg(long, value_name = "COUNT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=9))]
     standbys: u8,
-    /// Workers on which nothing runs, to see how a large cluster does; each has its own keys and session
+    /// Simulated workers that run no tasks, to test a large cluster; each has its own keys and session
     #[arg(long, value_name = "COUNT", default_value_t = 0, value_parser = clap::value_parser!(u16).range(0..=simulated::MOST))]
     simulated_workers: u16,
     /// A file that lists the host folders and devices that workers offer, in the format of /etc/bulkhead/offers
@@ -91,7 +91,7 @@ pub(super) async fn run(folder: &Folder, options: Up, app: &mut App<'_>) -> Resu
     }
     let started = tokio::time::Instant::now();
     make(folder, &cluster, app).await.inspect_err(|_| {
-        app.say("the local cluster is not whole; 'bulkhead dev logs NODE' may say more, 'bulkhead dev down' removes it");
+        app.say("the local cluster did not start completely; 'bulkhead dev logs NODE' may say more, 'bulkhead dev down' removes it");
     })?;
     app.say(&format!(
         "{} are ready after {:.1} s; the context '{}' is selected",
@@ -100,7 +100,7 @@ pub(super) async fn run(folder: &Folder, options: Up, app: &mut App<'_>) -> Resu
         cluster.context
     ));
     if let (None, Some(worker)) = (&cluster.group, cluster.of(Kind::Worker).next()) {
-        app.say("without root, workers do with less:");
+        app.say("without root, workers have these limitations:");
         for fallback in node::fallbacks(app, &worker.name).await? {
             app.say(&format!("  {fallback}"));
         }

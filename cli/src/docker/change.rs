@@ -48,7 +48,8 @@ pub(super) async fn change(
     let body = body.await.map_err(|error| bad(error.to_string()))?.to_bytes();
     let body: Value = match body.is_empty() {
         true => Value::Null,
-        false => serde_json::from_slice(&body).map_err(|error| bad(format!("this is no JSON: {error}")))?,
+        false => serde_json::from_slice(&body)
+            .map_err(|error| bad(format!("the request is not valid JSON: {error}")))?,
     };
     match (method, &parts(path)[..]) {
         (Method::POST, ["services", "create"]) => create_service(operator, &body).await,
@@ -174,7 +175,7 @@ fn data(body: &Value) -> Result<Zeroizing<Vec<u8>>, Failure> {
 /// Another value for a secret that is there replaces the tasks that use it, where Docker would refuse it.
 async fn store_secret(operator: &Operator, body: &Value, there: Option<&str>) -> Done {
     if there.is_some() && body["Data"].is_null() {
-        let why = "nobody can read a secret's value: to change its labels, send that as well";
+        let why = "nobody can read a secret's value: to change its labels, send the value as well";
         return Err(bad(why));
     }
     let value = data(body)?;
@@ -229,7 +230,7 @@ async fn create_volume(operator: &Operator, body: &Value) -> Done {
         ..Default::default()
     };
     if body["DriverOpts"].as_object().is_some_and(|it| !it.is_empty()) {
-        let why = "a volume has no options of a driver: it is a folder on one node";
+        let why = "a volume takes no driver options: it is a folder on one node";
         return Err(bad(why));
     }
     let mut connection = operator.connection.lock().await;
@@ -246,7 +247,7 @@ async fn update_node(operator: &Operator, selector: &str, body: &Value) -> Done 
     let node: Node = connection.get(&plain(selector)).await?;
     let is_manager = node.role() == bulkhead_proto::wire::Role::Manager;
     if body["Role"].is_string() && (body["Role"] == "manager") != is_manager {
-        let why = "a worker stays one: managers come from standbys, see 'bulkhead node promote' and 'demote'";
+        let why = "a worker cannot change its role: managers come from standbys, see 'bulkhead node promote' and 'demote'";
         return Err((StatusCode::NOT_IMPLEMENTED, why.to_owned()));
     }
     let wanted = labels(body);

@@ -178,7 +178,7 @@ async fn answer(operator: &Operator, request: Request<Incoming>) -> Result<(Stat
     let query = Query::of(request.uri().query().unwrap_or_default());
     if ![Method::GET, Method::HEAD].contains(request.method()) {
         if !operator.may_change {
-            let why = "this socket changes nothing: begin it with 'bulkhead api docker --allow-changes', or use 'bulkhead service update' and 'bulkhead stack deploy'";
+            let why = "this socket is read-only: start it with 'bulkhead api docker --allow-changes', or use 'bulkhead service update' and 'bulkhead stack deploy'";
             return Err((StatusCode::FORBIDDEN, why.to_owned()));
         }
         return Box::pin(change::change(operator, request, &path, &query)).await;

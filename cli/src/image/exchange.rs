@@ -34,7 +34,7 @@ pub(super) async fn push_out(app: &mut App<'_>, image: String, to: Option<String
     let found: Result<Image, Refusal> = connection.get(&image).await;
     let found = found.map_err(|refusal| match Path::new(&image).exists() {
         true => {
-            let why = "it is a file here, and no image of the cluster";
+            let why = "it is a local file, not an image stored in the cluster";
             Refusal::new(refusal.code(), &image, why, "'bulkhead image load' stores it")
         }
         false => refusal,

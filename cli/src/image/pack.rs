@@ -32,7 +32,7 @@ pub(crate) struct PackOptions {
     /// NAME=value in every task of the image
     #[arg(short, long, value_parser = variable)]
     pub(crate) env: Vec<String>,
-    /// uid[:gid] that it runs as; not root unless said
+    /// uid[:gid] that it runs as; by default not root
     #[arg(short, long, value_parser = numeric_user)]
     pub(crate) user: Option<String>,
 }
@@ -54,7 +54,7 @@ pub(crate) fn pack(program: &[u8], options: &PackOptions) -> Result<Packed, Refu
     if name.is_empty() || name.len() > 90 || name.contains(['/', '\0']) || matches!(name.as_str(), "." | "..")
     {
         let help = "rename the file: at most 90 bytes, no '/'";
-        let reason = format!("'{name}' is no file name");
+        let reason = format!("'{name}' is not a valid file name");
         return Err(Refusal::new(Code::BadField, "program", reason, help));
     }
 

@@ -200,7 +200,9 @@ fn name_of(image: &Manifest, tag: Option<&str>, path: &Path) -> Result<String, R
     match (tag, image.reference.as_deref()) {
         (Some(tag), _) => Ok(tag.to_owned()),
         (None, Some(name)) => image_name(name).or_refuse(Code::BadField, format!("name '{name}'"), help),
-        (None, None) => Err("it names no image").or_refuse(Code::AmbiguousImage, path.display(), help),
+        (None, None) => {
+            Err("it contains no image name").or_refuse(Code::AmbiguousImage, path.display(), help)
+        }
     }
 }
 

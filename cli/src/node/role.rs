@@ -64,7 +64,7 @@ pub(super) async fn demote(
         let demoted = until(app, &mut connection, &id, demotion_step);
         match wait::bounded(waiting.patience, "node demote", help, demoted).await {
             Err(refusal) if refusal.code() == Code::NotFound => app.say(
-                "its host did nothing about it, so the cluster removed it and hears it no more; until that host is wiped it \
+                "its host did nothing about it, so the cluster removed it and no longer accepts it; until that host is wiped it \
                  still has what the manager knew. A ticket of role standby lets it in again",
             ),
             ended => ended?,

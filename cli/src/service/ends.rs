@@ -119,7 +119,7 @@ impl End<'_> {
         let state = self.last.of::<Task>().and_then(|it| it.status.as_ref());
         let well = state.is_some_and(|it| it.state() == TaskState::Complete);
         let next = match (self.goes_on, well) {
-            (true, true) => "one that is to end is not started again with '--restart-condition on-failure'",
+            (true, true) => "if it is meant to exit, prevent restarts with '--restart-condition on-failure'",
             (true, false) => "it is started again until you change or remove it",
             (false, _) => {
                 "it is not started again: 'bulkhead service update' gives it another image or command"

@@ -39,7 +39,7 @@ fn written(text: &str) -> Result<Written, String> {
     let id = |value: &str| {
         value
             .parse::<u16>()
-            .or(Err(format!("'{value}' is no id, like 33")))
+            .or(Err(format!("'{value}' is not a numeric id, like 33")))
     };
     for part in text.split(',') {
         match part.split_once('=') {
@@ -49,7 +49,7 @@ fn written(text: &str) -> Result<Written, String> {
             Some(("uid", value)) => all.owner.get_or_insert(usual).uid = id(value)?.into(),
             Some(("gid", value)) => all.owner.get_or_insert(usual).gid = id(value)?.into(),
             Some(("mode", value)) => {
-                let wrong = || format!("'{value}' is no mode in octal, like 0440");
+                let wrong = || format!("'{value}' is not an octal mode, like 0440");
                 all.owner.get_or_insert(usual).mode = file_mode(value).ok_or_else(wrong)?;
             }
             Some(("tls", value)) => {
@@ -103,7 +103,7 @@ pub(super) fn config(text: &str) -> Result<ConfigReference, String> {
 }
 
 fn path(text: &str) -> Result<String, String> {
-    let help = "write it from '/', like /etc/app.conf";
+    let help = "write an absolute path, like /etc/app.conf";
     plain_path("target", text, help).map_err(|refusal| refusal.one_line())
 }
 

@@ -60,7 +60,7 @@ pub(super) async fn run(options: Rebalance, app: &mut App<'_>) -> Result<Exit, R
         }
     }
     if !has_moves {
-        app.say("no task would be better elsewhere");
+        app.say("no task needs to move");
     }
     match has_moves && options.plan {
         true => Ok(Exit::Changes),

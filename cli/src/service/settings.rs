@@ -68,7 +68,7 @@ struct Rollout {
     /// How long after the end of a task the next one is started
     #[arg(long, value_name = "DURATION", value_parser = flag(millis))]
     restart_delay: Option<u64>,
-    /// How often a task is started again at most; 0: no bound
+    /// How often a task is started again at most; 0: no limit
     #[arg(long, value_name = "COUNT")]
     restart_max_attempts: Option<u32>,
     /// Resets the count of restarts once a task has run for this long

@@ -30,7 +30,7 @@ pub(super) const DEPLOY: &[Key<Draft>] = &[
         "endpoint_mode",
         Shown(|it, node| it.word(node, &["vip", "dnsrr"]).into()),
     )
-    .note("a service has one stable address either way; tasks.NAME has those of its tasks"),
+    .note("a service has one stable address either way; tasks.NAME resolves to the addresses of its tasks"),
     Key::<Draft>::custom("placement", |it, node, to| {
         it.fields(node, PLACEMENT, &mut to.spec)
     })
@@ -120,7 +120,7 @@ pub(super) const AMOUNTS: &[Key<Amounts>] = &[
         let shown = to.1.iter().map(|it| (&*it.name, it.amount));
         it.show("generic", shown.collect::<Value>());
     })
-    .note("what nodes count, as their own administrators say")
+    .note("countable resources that each node's administrator declares")
     .export(|it| it.1.iter().map(generic_json).collect()),
 ];
 
@@ -193,7 +193,8 @@ fn constraints(it: &mut Reader<'_>, node: &Node, to: &mut ServiceSpec) {
         match &*text {
             "node.role==manager" | "node.role!=worker" => {
                 let what = "managers run no tasks, so this constraint is left out";
-                let help = "a volume keeps a service on its node; for others give the node a label, and ask for that";
+                let help =
+                    "a volume keeps a service on its node; otherwise give the node a label, and ask for that";
                 it.add(Kind::ManagerOnly, &place, what, help);
                 continue;
             }

@@ -41,7 +41,7 @@ fn without_key(spec: &ServiceSpec) -> impl Iterator<Item = &'static str> {
     let has_tls = spec.secrets.iter().any(|it| it.tls_port != 0);
     let is_once = spec.restart.unwrap_or_default().once;
     let all = [
-        (!spec.files_id.is_empty()).then_some("files that travelled along with its stack file"),
+        (!spec.files_id.is_empty()).then_some("files that were uploaded with its stack file"),
         has_calls.then_some("whom it may call, and who may call it (--calls, --allow-from)"),
         spec.policy
             .as_ref()
@@ -51,7 +51,7 @@ fn without_key(spec: &ServiceSpec) -> impl Iterator<Item = &'static str> {
         (spec.sandbox != 0).then_some("its sandbox (--sandbox)"),
         has_tls.then_some("certificates of its ports (--secret NAME,tls=PORT)"),
         (health.http.is_some() || health.tcp_port != 0).then_some("its health check by HTTP or TCP"),
-        (schedule.overlap != 0 || schedule.deadline_ms != 0).then_some("what becomes of runs that are late"),
+        (schedule.overlap != 0 || schedule.deadline_ms != 0).then_some("how late runs are handled"),
         is_once.then_some("that lost work is not done again (--at-most-once)"),
     ];
     all.into_iter().flatten()

@@ -127,7 +127,7 @@ fn put<V: Clone + Into<Value>>(value: V, place: &mut V) -> Value {
     value.into()
 }
 
-#[allow(clippy::cast_precision_loss, reason = "nobody has so many processors")]
+#[allow(clippy::cast_precision_loss, reason = "the number of CPUs is too large")]
 fn thousandths(number: u64) -> f64 {
     number as f64 / 1_000.0
 }

@@ -90,7 +90,7 @@ pub(super) fn config_content(
             let value = variables.get(name).map(Vec::from);
             value.ok_or_else(|| format!("the variable {name} has no value"))
         }
-        _ => Err("it does not say its content: write file: PATH".to_owned()),
+        _ => Err("its content is not specified: write file: PATH".to_owned()),
     }
 }
 
@@ -114,7 +114,7 @@ fn beside(path: &Path, target: &str, entries: &mut Entries) -> Result<(), String
         let name = inner.file_name().into_string();
         let name = name.map_err(|_| "a file's name is not UTF-8".to_owned())?;
         if inner.file_type().map_err(said)?.is_symlink() {
-            let why = "links do not travel along; put the file itself there";
+            let why = "symbolic links are not uploaded; put the file itself there";
             return Err(format!("{}: {why}", inner.path().display()));
         }
         beside(&inner.path(), &format!("{target}/{name}"), entries)?;
@@ -131,7 +131,7 @@ fn add(entries: &mut Entries, path: &str, content: Option<Vec<u8>>, owner: FileO
     let contents = entries.values().flat_map(|(content, _)| content);
     if contents.map(Vec::len).sum::<usize>() > BYTES || entries.len() > ENTRIES {
         let most = format!("{} MiB and {ENTRIES} entries", BYTES >> 20);
-        return Err(format!("files that travel along have {most} at most"));
+        return Err(format!("files uploaded with a stack are limited to {most}"));
     }
     Ok(())
 }

@@ -46,7 +46,7 @@ const LONG: &[Key<Wanted>] = &[
 const OF_VOLUME: &[Key<Wanted>] = &[
     Key::field("nocopy", Truth(|it| &mut it.no_copy)),
     Key::unread("labels").accepted(""),
-    Key::unread("subpath").unsupported("mount the volume whole, or use one of its own"),
+    Key::unread("subpath").unsupported("mount the volume whole, or use a separate volume"),
 ];
 
 const OF_TMPFS: &[Key<Wanted>] = &[
@@ -95,7 +95,11 @@ fn short(text: &str) -> Result<Wanted, String> {
             // How a host labels it and shares it with others: here it does neither.
             "" | "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate"
             | "shared" | "rshared" | "slave" | "rslave" => {}
-            other => return Err(format!("'{other}' is no option; there are ro and rw")),
+            other => {
+                return Err(format!(
+                    "'{other}' is not a valid option; the options are ro and rw"
+                ));
+            }
         }
     }
     Ok(wanted)
@@ -164,7 +168,7 @@ impl Wanted {
         };
         if !read_only {
             let what = "each task writes into a copy of its own, which is lost when the task ends";
-            let help = "add :ro if it only reads, or use a volume for what is to stay";
+            let help = "add :ro if it only reads, or use a volume for data that must persist";
             it.add(Kind::WritableCopy, place, what, help);
         }
         let shown = json!({ "kind": "beside", "source": source, "target": target, "read_only": read_only });
@@ -182,7 +186,7 @@ fn refuse(it: &mut Reader<'_>, place: &Place, source: &str, read_only: bool) {
         docker_socket(it, place);
     } else if read_only && (is_below("/proc") || is_below("/sys")) {
         let what = format!("'{source}' tells a task about everything that runs on its host");
-        let help = "'bulkhead node inspect' has figures of the nodes";
+        let help = "'bulkhead node inspect' shows a node's resources";
         it.add(Kind::HostFigures, place, what, help);
     } else if source.starts_with(['/', '~']) {
         let what = format!("'{source}' is a path of the host, which no task sees unless it is granted");
@@ -193,7 +197,8 @@ fn refuse(it: &mut Reader<'_>, place: &Place, source: &str, read_only: bool) {
         }
     } else {
         let what = format!("'{source}' is not beside this file");
-        let help = "make it, if it is to travel along; for what the tasks write use a volume";
+        let help =
+            "create it if it should be uploaded with the stack; for data that tasks write, use a volume";
         it.add(Kind::HostFolder, place, what, help);
     }
 }

@@ -52,7 +52,7 @@ pub(super) fn read(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
         for port in ports {
             if port.host == 0 {
                 let (target, protocol) = (port.target, if port.udp { "/udp" } else { "" });
-                let why = format!("port {target}{protocol} is published at no port of the nodes");
+                let why = format!("port {target}{protocol} has no host port to be published on");
                 it.mistake(format!("{why}; write \"{target}:{target}\""));
             }
             // A file that goes over another one says the same again.

@@ -192,7 +192,7 @@ impl Files<'_> {
         };
         for item in self.reader.items(&included, "write include: [other.yml]") {
             if chain == 0 {
-                let what = "files include each other without end";
+                let what = "files include each other in a cycle";
                 self.reader.bad(&item.place, what, "remove one of them");
                 return whole;
             }
@@ -242,7 +242,7 @@ impl Files<'_> {
         let place = &extends.place;
         let it = &mut self.reader;
         if chain == 0 {
-            let what = "services extend each other without end";
+            let what = "services extend each other in a cycle";
             it.add(Kind::DependencyCycle, place, what, "remove one of them");
             return None;
         }
@@ -321,7 +321,9 @@ fn check_references(it: &mut Reader<'_>, application: &Application, waits: &Wait
         };
         if !is_there {
             let help = match kind.noun() {
-                "service" => "correct the name; one of a profile is there only with --profile".to_owned(),
+                "service" => {
+                    "correct the name; a service in a profile is included only with --profile".to_owned()
+                }
                 noun => format!("correct the name, or add it at the end of the file: {noun}s: {{ {name}: }}"),
             };
             let what = format!("there is no {} '{name}' in this file", kind.noun());

@@ -17,7 +17,7 @@ pub(super) const NETWORK: &[Key<Resource>] = &[
     EXTERNAL,
     LABELS,
     Key::<Resource>::field("internal", Truth(|it| &mut it.internal))
-        .note("a way out is declared by each service either way"),
+        .note("each service declares its own egress either way"),
     Key::custom("driver_opts", options).note("calls between nodes are encrypted always"),
     Key::unread("driver").accepted("there is one kind of network"),
     Key::unread("attachable enable_ipv4").accepted(""),
@@ -66,7 +66,7 @@ pub(super) const SECRET: &[Key<Resource>] = &[
     Key::<Resource>::field("environment", Text(|it| it.environment.get_or_insert_default())).note(VARIABLE),
     Key::unread("driver").unsupported(DRIVER),
     Key::unread("driver_opts").accepted(DRIVER),
-    Key::unread("template_driver").unsupported("store the value as it is to be"),
+    Key::unread("template_driver").unsupported("store the value in its final form"),
 ];
 
 /// `external: true`, or the older `external: {name: NAME}`.

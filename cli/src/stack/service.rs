@@ -111,7 +111,7 @@ pub(super) const SERVICE: &[Key<Draft>] = &[
         let Some(text) = it.text(node) else { return };
         match signal::number(&text) {
             Some(number) => to.spec.stop_signal = number,
-            None => it.mistake(format!("'{text}' is no signal; write one like SIGINT")),
+            None => it.mistake(format!("'{text}' is not a valid signal; write one like SIGINT")),
         }
         it.show("stop_signal", text);
     })
@@ -148,7 +148,7 @@ pub(super) const SERVICE: &[Key<Draft>] = &[
         to.spec.priority = priority.unwrap_or(0);
         it.show("priority", priority);
     })
-    .note("from -1000 to 1000: where no node has room, tasks of a lower one end for it")
+    .note("from -1000 to 1000: where no node has room, tasks of lower priority are stopped for it")
     .export(|it| Some(it.spec.priority).filter(|it| *it != 0).into()),
     Key::<Draft>::field("x-pack", Truth(|it| &mut it.spec.pack))
         .note("whether its replicas fill nodes up one after the other"),
@@ -157,7 +157,7 @@ pub(super) const SERVICE: &[Key<Draft>] = &[
     ),
     Key::custom("privileged", privileged).refused("nothing here runs without a sandbox"),
     Key::custom("cap_add", cap_add)
-        .refused("but for those that programs have here anyway")
+        .refused("except those that tasks already have by default")
         .export(|it| json!(it.spec.capabilities_added)),
     Key::custom("devices", devices)
         .refused("unless they are granted")
@@ -181,7 +181,7 @@ pub(super) const SERVICE: &[Key<Draft>] = &[
     Key::unread("logging").reported("'bulkhead service logs' has the logs, which are kept within bounds"),
     Key::unread("pull_policy").reported("an image is pulled when the cluster does not have it"),
     Key::unread("platform").reported("images are of the cluster's own platform"),
-    Key::unread("develop").reported("it is for a machine on which the program is written"),
+    Key::unread("develop").reported("it only applies to development machines"),
     Key::unread("domainname").reported("names are the services' own"),
     Key::unread("mac_address").reported("a task has no network card"),
     Key::unread("dns_search dns_opt").reported("names are looked up as they are written"),
@@ -261,7 +261,7 @@ fn cap_add(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
             usual.push(name);
             continue;
         }
-        let what = format!("the capability {name} lets a program do what a sandbox keeps from it");
+        let what = format!("the capability {name} lets a program do things that the sandbox forbids");
         let help = "try it without: many files ask for more than their programs use";
         it.add(Kind::Capability, &place, what, help);
     }
@@ -327,7 +327,7 @@ fn host_namespace(it: &mut Reader<'_>, node: &Node, _: &mut Draft) {
     let Some(text) = it.text(node) else { return };
     if text == "host" || text.contains(':') {
         let what = format!("with '{text}' the task would share a namespace with its host or another service");
-        let help = "leave it out; figures of nodes are better had by 'bulkhead node inspect'";
+        let help = "leave it out; to see a node's resources, use 'bulkhead node inspect'";
         it.add(Kind::HostNamespace, &node.place, what, help);
     }
 }
@@ -418,7 +418,7 @@ fn restart(it: &mut Reader<'_>, node: &Node, to: &mut Draft) {
         "on-failure" => RestartCondition::OnFailure,
         _ => {
             let help = "write no, always, on-failure or unless-stopped";
-            return it.bad(&node.place, format!("'{text}' is no condition"), help);
+            return it.bad(&node.place, format!("'{text}' is not a valid condition"), help);
         }
     };
     let attempts: Option<u32> = attempts.parse().ok();

@@ -247,7 +247,7 @@ fn value(text: &str, known: &Variables, gaps: &mut Vec<Gap>) -> Result<(String, 
             c if c == quote => {
                 let line = body[at + 1..].split('\n').next().unwrap_or_default();
                 if !(line.trim().is_empty() || line.trim_start().starts_with('#')) {
-                    return Err("something stands after the closing quote".to_owned());
+                    return Err("unexpected text follows the closing quote".to_owned());
                 }
                 let filled = match quote {
                     '"' => known.filled(&value, DEPTH, gaps),

@@ -251,7 +251,7 @@ impl Stack {
         stack.check()?;
         let refuse = |why: &str, help| Refusal::new(Code::BadField, "STACK", why, help);
         if stack.name.is_empty() {
-            let help = "say it after the file, like: -c FILE shop";
+            let help = "give the name after the file, like: -c FILE shop";
             return Err(refuse("the stack has no name", help));
         }
         secret::name(&stack.name).map_err(|why| refuse(&why, "choose another name"))?;
@@ -385,7 +385,7 @@ impl Stack {
         }
         let variable = resource.environment.as_deref().unwrap_or_default();
         let value = self.variables.get(variable).ok_or_else(|| {
-            let reason = format!("the file says no value for it, and neither does the variable '{variable}'");
+            let reason = format!("no value is given for it in the file, nor in the variable '{variable}'");
             let help = "write file: PATH, or external: true for one that is there";
             Refusal::new(Code::BadField, format!("secret {name}"), reason, help)
         })?;
@@ -464,7 +464,7 @@ fn details(change: &StackChange) -> Vec<String> {
     }
     // New ones have no id before they are sent.
     if old.files_id != new.files_id {
-        details.push("files that travel along change".to_owned());
+        details.push("the files uploaded with the stack change".to_owned());
     }
     let had = |name: &str| old.secrets.iter().any(|it| it.name == name);
     for secret in new.secrets.iter().filter(|it| !had(&it.name)) {
@@ -501,7 +501,7 @@ fn members(all: &[Listed], stack: &str) -> Result<Vec<Listed>, Refusal> {
         return Err(Refusal::new(
             Code::NotFound,
             place,
-            "there is none of this name",
+            "no stack has this name",
             help,
         ));
     }

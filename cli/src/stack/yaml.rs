@@ -265,9 +265,9 @@ impl<'a> Loader<'a> {
         let place = self.root.on_line(error.marker().line());
         let line = self.text.lines().nth(place.line.saturating_sub(1));
         let help = if line.is_some_and(|it| it.trim_start_matches(' ').starts_with('\t')) {
-            "YAML indents with blanks, and never with tabs"
+            "YAML indents with spaces, never with tabs"
         } else {
-            "look at this line and the one before: blanks at its beginning, quotes, and a ':' without a blank"
+            "look at this line and the one before: check the indentation, the quotes, and that a space follows each ':'"
         };
         (place, error.info(), help)
     }
@@ -336,7 +336,7 @@ impl<'a> Loader<'a> {
                 }
                 _ if keys.insert(key.clone()) => entries.push((key, node)),
                 _ => {
-                    let what = format!("'{key}' stands here for the second time");
+                    let what = format!("'{key}' is a duplicate key");
                     let help = "merge both under one key, since YAML keeps only one of them";
                     self.findings.add(Kind::DuplicateKey, &node.place, what, help);
                 }
@@ -371,8 +371,8 @@ impl<'a> Loader<'a> {
             Some("!override") => return Merge::Replace,
             None | Some("!") => {}
             Some(tag) => {
-                let what = format!("the tag {tag} means nothing here");
-                let help = "there are !reset and !override";
+                let what = format!("the tag {tag} is not supported and means nothing here");
+                let help = "the supported tags are !reset and !override";
                 self.findings.add(Kind::BadValue, place, what, help);
             }
         }

@@ -65,7 +65,7 @@ pub enum Refused {
         answered: Program,
     },
     /// It does not say what it is.
-    #[error("what answers here does not say that it is a {0}")]
+    #[error("the program on this socket does not identify itself as a {0}")]
     Unknown(Program),
     /// Nobody answers, or the caller may not ask.
     #[error("cannot connect: {0}")]

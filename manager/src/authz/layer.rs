@@ -138,7 +138,11 @@ impl Gate {
                     return Err(clone::refused());
                 }
                 Decision::Unavailable => {
-                    tracing::debug!(path, actor, "call put off: this manager's replica is not fresh");
+                    tracing::debug!(
+                        path,
+                        actor,
+                        "call deferred: this manager's replica is out of date"
+                    );
                     return Err(stale());
                 }
                 Decision::Denied => denied(principal.caller),

@@ -105,7 +105,7 @@ pub(crate) fn lost_touch() -> Status {
 pub(crate) fn withheld(reason: &Status) -> Status {
     Code::OutcomeUnknown.refuse(
         reason.message(),
-        "connect again, and ask with the same request id or look whether it was made",
+        "connect again, and ask with the same request id or check whether the change was made",
     )
 }
 

@@ -57,7 +57,7 @@ impl Claim<'_> {
             // Whatever certificate it has for it: a superseded one need not be of a root that is still known.
             return Err(match of_key(self.certificate).filter(signed) {
                 Some(_) => Stranger::Superseded(node, key),
-                None => Stranger::Forged("the signature is not of the key that it names"),
+                None => Stranger::Forged("the signature was not made with the key that it names"),
             });
         }
         let listed = listed_key(record, key);
@@ -71,7 +71,7 @@ impl Claim<'_> {
             .ok_or(Stranger::Unknown)?;
         if !signed(&certificate) {
             return Err(Stranger::Forged(
-                "the signature is not of the node's committed key",
+                "the signature was not made with the node's committed key",
             ));
         }
         Ok(Proved {

@@ -154,7 +154,7 @@ impl Control {
     /// An id for a change that no client's request stands for.
     pub(super) fn own_request(&self) -> Result<RequestId, Status> {
         let bytes =
-            random(&*self.context.entropy).map_err(|error| internal("has no random bytes", &error))?;
+            random(&*self.context.entropy).map_err(|error| internal("cannot get random bytes", &error))?;
         Ok(RequestId::from_bytes(bytes))
     }
 }

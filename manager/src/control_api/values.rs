@@ -41,7 +41,7 @@ pub(super) fn check_size(noun: &str, bytes: usize, most: usize) -> Result<(), St
         true => Ok(()),
         false => Err(Code::OverLimit.refuse(
             format!("a {noun} has 1 to {most} bytes, this one {bytes}"),
-            "check what is written into the command; a larger file belongs into the image, or on a volume",
+            "check the command's input; a larger file belongs in the image, or on a volume",
         )),
     }
 }
@@ -54,7 +54,7 @@ pub(super) fn check_both(old: usize, new: usize) -> Result<(), Status> {
         false => Err(unmet(
             Code::OverLimit,
             format!(
-                "the old and the new value have {} bytes together, and one change {ROOM} at most",
+                "the old and the new value have {} bytes together, but one change can hold at most {ROOM}",
                 old + new
             ),
             "store the new one under another name, and update the services to use that name",

@@ -27,7 +27,7 @@ impl NewKey {
     pub(super) fn draw(entropy: &dyn Entropy) -> Result<Self, Status> {
         let (mut id, mut value) = ([0; 16], Zeroizing::new([0; limits::VOLUME_KEY_BYTES]));
         let drawn = entropy.fill(&mut id).and_then(|()| entropy.fill(&mut *value));
-        drawn.map_err(|error| internal("has no random numbers", &error))?;
+        drawn.map_err(|error| internal("cannot get random numbers", &error))?;
         Ok(Self { id, value })
     }
 

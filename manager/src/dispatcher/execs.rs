@@ -145,7 +145,7 @@ pub(crate) fn holding<T>(
 fn lost() -> Status {
     Code::OutcomeUnknown.refuse(
         "the connection with the task's worker ended while the command ran, which ended the command",
-        "look what it did before you try again; `bulkhead node ls` shows whether the node is up",
+        "check what it did before you try again; `bulkhead node ls` shows whether the node is up",
     )
 }
 

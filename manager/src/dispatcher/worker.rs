@@ -59,7 +59,7 @@ impl Worker {
         tracing::error!(target: "audit", %node, address, first, "a second session with one worker's key refused");
         self.note_refusal(&format!("session: another one of this key goes on from {first}"));
         Code::Conflict.refuse(
-            "this worker has a session, and goes on with it",
+            "this worker already has an active session",
             "run one worker per data folder; where there is no second one, somebody has a copy of its key: `bulkhead node quarantine`",
         )
     }
@@ -82,7 +82,7 @@ impl Worker {
             }
             let said = &description.publish_address;
             let address = own::address(&state, node, said, caller.ip()).unwrap_or_else(|foreign| {
-                tracing::warn!(%node, %foreign, "a worker's published ports are shown where its connection comes from");
+                tracing::warn!(%node, %foreign, "a worker's published ports are listed at the source address of its connection");
                 context.refused(caller, "published address: another worker's");
                 caller.ip()
             });

@@ -137,7 +137,7 @@ impl Fresh {
         } else if self.clocks.complains(sent_at) {
             tracing::error!(
                 ahead_ms = answer.ahead_ms,
-                "this manager's clock is off the others': it serves nobody; set its clock"
+                "this manager's clock differs from the other managers' clocks, so it refuses requests; set its clock"
             );
         }
     }

@@ -76,7 +76,7 @@ impl Watched {
             tracing::warn!(
                 target: "audit",
                 member,
-                "a manager that is to be a standby does not leave: it is let go"
+                "a manager that is being demoted has not left the quorum, so it is removed"
             );
             Some(step)
         })

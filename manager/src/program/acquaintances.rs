@@ -96,7 +96,7 @@ impl Acquaintances {
                         if told_of.as_ref() != Some(&doubt) {
                             tracing::warn!(
                                 %doubt,
-                                "this manager was out of touch and hears no other until it knows who the managers are: start \
+                                "this manager was out of touch and accepts no other manager until it knows who the managers are: start \
                                  those that are off; if they are gone for ever, `bulkhead cluster recover` on the one with the \
                                  newest state, and join the others again"
                             );

@@ -136,7 +136,8 @@ impl Standby {
         if answered.is_err() {
             answered = first_of(self.managers().await, CALL, ask).await;
         }
-        let answered = answered.inspect_err(|error| tracing::debug!(%error, "no manager takes this standby"));
+        let answered =
+            answered.inspect_err(|error| tracing::debug!(%error, "no manager admits this standby"));
         let (manager, answer) = answered.ok()?;
         *line = Some((key, manager));
         Some(answer)
@@ -202,7 +203,7 @@ impl Standby {
         believed.map(ask::believed).unwrap_or_else(|doubt| {
             tracing::warn!(
                 %doubt,
-                "this standby was off, and believes no single manager: start the others, or join again if they are gone for ever"
+                "this standby was offline, and needs more than one manager to confirm who the managers are: start the others, or join again if they are gone for ever"
             );
             Vec::new()
         })

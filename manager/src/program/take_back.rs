@@ -101,7 +101,7 @@ async fn new_member(
         let mut why = said.join("; ");
         if hoped.elapsed() > PATIENCE || begun.elapsed() > AT_MOST || keys.managers.len() < 2 {
             if why.is_empty() {
-                why = "this manager knows no other".to_owned();
+                why = "this manager knows no other manager".to_owned();
             }
             return Err(ProgramError::Lost { lost, why });
         }

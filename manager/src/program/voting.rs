@@ -62,7 +62,7 @@ async fn advance(member: &Member) -> bool {
         },
     };
     if needs_help && let Err(error) = ask_to_join(member).await {
-        tracing::debug!(%error, "nobody lets this manager in yet");
+        tracing::debug!(%error, "no other manager has admitted this one yet");
         sleep(JOIN_PAUSE).await;
     }
     false

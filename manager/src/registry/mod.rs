@@ -223,7 +223,7 @@ impl From<BlobError> for Status {
             BlobError::Damaged(_) => (
                 Code::DamagedBlob,
                 Grpc::DataLoss,
-                "send the image again; if it stays so, its source is damaged",
+                "send the image again; if the error persists, its source is damaged",
             ),
             BlobError::Offset(_) => (Code::Invalid, Grpc::OutOfRange, "fetch the blob from its start"),
             BlobError::Full { .. } => (

@@ -91,7 +91,7 @@ refusals! {
     Enough { most: u32 } in "replicas" {
         reason: match most {
             1 => "it has a replica, and one is the most for a node".to_owned(),
-            most => format!("it has {most} replicas, the most for a node"),
+            most => format!("it has {most} replicas, the most allowed for a node"),
         },
         advice: "add a node, or allow more on each",
         fix: asked(format!("more than {most} of it may run on a node")),
@@ -125,7 +125,7 @@ refusals! {
         fix: None, // it stays where it is; what stands against that node is what can be mended
     }
     NoVolumeSize { volume: String } in "volume" {
-        reason: format!("volume {volume} has a size, which none can have there"),
+        reason: format!("volume {volume} has a size, which that node does not support"),
         advice: format!("install e2fsprogs on {node}, and start its launcher as root"),
         fix: done(9, format!("volume {volume} is removed, and made again without --size")),
     }
@@ -155,7 +155,7 @@ refusals! {
     Resource { name: String, wanted: u64, free: u64 } in "resource" {
         reason: format!("{name}: {wanted} wanted, {free} free"),
         advice: match free {
-            0 => format!("end another task that has {name}, or count more in /etc/bulkhead/offers"),
+            0 => format!("end another task that has {name}, or declare more in /etc/bulkhead/offers"),
             free => format!("--resource {name}={free}, or less"),
         },
         fix: less(*free, format!("--resource {name}={free}"))

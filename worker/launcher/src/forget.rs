@@ -68,7 +68,7 @@ pub fn forget(data: &Path, worker_uid: u32, delete: bool) -> anyhow::Result<()> 
         wait_for(removed).with_context(|| format!("could not remove {}", group.display()))?;
     }
     let kill = |gone, record: &TaskRecord| Ok(record.kill()? && gone);
-    wait_for(|| records.iter().try_fold(true, kill)).context("a task does not end")?;
+    wait_for(|| records.iter().try_fold(true, kill)).context("a task did not exit")?;
     // They end with their tasks, and write down how into the folders that go next.
     let ended = || Ok(records.iter().all(|record| record.live_supervisor().is_none()));
     wait_for(ended).context("a supervisor does not end")?;
@@ -85,5 +85,5 @@ pub fn forget(data: &Path, worker_uid: u32, delete: bool) -> anyhow::Result<()> 
 
 /// Tries until it is done. Killed processes are gone soon, unless one hangs in the kernel.
 fn wait_for(is_done: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
-    clock::retry(GONE, "killed processes do not go", is_done)
+    clock::retry(GONE, "killed processes have not exited", is_done)
 }

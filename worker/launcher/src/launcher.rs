@@ -167,7 +167,7 @@ fn open_server(options: &Options, data: &Path, power: Power) -> anyhow::Result<S
     let hierarchies = find_cgroups(power)?;
     let cgroups = Groups::prepare(&hierarchies, &group_name(data));
     let cgroups = cgroups.context("could not make control groups")?;
-    forget::remember_groups(&state, &cgroups).context("could not write down the control groups")?;
+    forget::remember_groups(&state, &cgroups).context("could not record the control groups")?;
     let ids = match power {
         Power::Machine => Some(claim_ids(data, &records).context("could not claim id ranges")?),
         Power::Namespace => None,
@@ -187,7 +187,7 @@ fn open_server(options: &Options, data: &Path, power: Power) -> anyhow::Result<S
         waiting: Vec::new(),
         children: children(options, data, power)?,
     };
-    reconcile(&mut server, records).context("could not take over the tasks that there are")?;
+    reconcile(&mut server, records).context("could not take over the existing tasks")?;
     Ok(server)
 }
 

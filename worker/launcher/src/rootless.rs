@@ -38,7 +38,7 @@ pub(crate) fn enter(data: &Path, worker_uid: u32) -> anyhow::Result<Power> {
         None => make(worker_uid)?,
     }
     leave_mounts().context("could not make a mount namespace")?;
-    rustix::thread::set_thread_groups(&[]).context("could not leave the user's further groups")?;
+    rustix::thread::set_thread_groups(&[]).context("could not drop the user's supplementary groups")?;
     Ok(Power::Namespace)
 }
 
@@ -75,7 +75,7 @@ fn map_ids(process: u32, worker_uid: u32) -> anyhow::Result<()> {
     ] {
         let Some(first) = subordinate(&read(file), &name, uid) else {
             bail!(
-                "{file} gives user {name} no {count} ids of its own, which images need: start it as root, or add them with \
+                "{file} does not give user {name} {count} subordinate ids, which images need: start it as root, or add them with \
                  'sudo usermod --add-subuids {free}-{last} --add-subgids {free}-{last} {name}'",
                 last = free.saturating_add(count - 1)
             );

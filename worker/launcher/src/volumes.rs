@@ -75,7 +75,8 @@ impl Volumes {
         }
         let file = path.join(DISK);
         if file.exists() != (bytes > 0) {
-            let message = "a volume keeps the size that it was made with, or none";
+            let message =
+                "a volume keeps the size that it was made with; a size cannot be added or changed later";
             return Err(io::Error::other(message));
         }
         (bytes > 0).then(|| disk::mount(&file)).transpose()

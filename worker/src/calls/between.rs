@@ -274,7 +274,7 @@ async fn take(
         Some(io::ErrorKind::InvalidInput) => StatusCode::BAD_REQUEST,
         Some(io::ErrorKind::PermissionDenied) => {
             let port = request.uri().port_u16();
-            tracing::warn!(target: "audit", caller = %caller, task.id = %called, port, "a call was refused: the called service does not let it");
+            tracing::warn!(target: "audit", caller = %caller, task.id = %called, port, "a call was refused: the called service does not allow it");
             StatusCode::FORBIDDEN
         }
         Some(_) => StatusCode::BAD_GATEWAY,

@@ -239,7 +239,7 @@ impl Call {
         let reference = format!("{:08x}", u32::from_ne_bytes(reference));
         let path = text::printable(&String::from_utf8_lossy(resource)).to_string();
         let Judge { caller, called, .. } = &self.judge;
-        tracing::warn!(target: "audit", caller, task.id = %called, method, path, reference, "a request was refused: no permission of the called service lets it");
+        tracing::warn!(target: "audit", caller, task.id = %called, method, path, reference, "a request was refused: no permission of the called service allows it");
         self.judge.seen.refused(edge, 1, &reference);
         let why = format!("'{}' does not let this request ({reference})", edge.called);
         refusal(StatusCode::FORBIDDEN, &why)
@@ -257,20 +257,18 @@ fn refusal(status: StatusCode, why: &str) -> Answer {
 fn meaning<B>(request: &Request<B>) -> Result<Vec<u8>, String> {
     let (uri, headers) = (request.uri(), request.headers());
     if request.version() != Version::HTTP_2 && uri.authority().is_some() {
-        return Err("it names a whole address, as for a proxy; send the path alone".into());
+        return Err("it uses an absolute URL, as for a proxy; send the path alone".into());
     }
     if headers.get_all(HOST).iter().nth(1).is_some() {
         return Err("it has more than one header 'host'".into());
     }
     if let Some(name) = headers.keys().find(|name| policy::is_disguise(name.as_str())) {
         return Err(format!(
-            "its header '{name}' could make another request of it; leave it out"
+            "its header '{name}' could override its method or path; leave it out"
         ));
     }
     if uri.query().is_some_and(policy::names_method) {
-        return Err(
-            "'_method' in its query could make another request of it; send that method itself".into(),
-        );
+        return Err("'_method' in its query could override its method; send that method itself".into());
     }
     policy::resource(uri.path()).map_err(|error| format!("its path cannot be judged: {error}"))
 }

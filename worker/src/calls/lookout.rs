@@ -175,10 +175,15 @@ async fn answer(
     request: Request<Incoming>,
 ) -> Result<(StatusCode, Body), Failure> {
     let table = task.calls.table();
-    let gone = || (StatusCode::FORBIDDEN, "this task may no longer look".to_owned());
+    let gone = || {
+        (
+            StatusCode::FORBIDDEN,
+            "this task may no longer read the cluster's API".to_owned(),
+        )
+    };
     let party = table.parties.get(&task.id).ok_or_else(gone)?;
     if ![Method::GET, Method::HEAD].contains(request.method()) {
-        let why = "tasks look at the cluster, and change nothing";
+        let why = "the cluster's API is read-only for tasks";
         return Err((StatusCode::FORBIDDEN, why.to_owned()));
     }
     let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());

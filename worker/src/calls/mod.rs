@@ -181,7 +181,7 @@ pub(crate) async fn run(shared: Arc<Calls>, node: NodeId, door: SocketAddr) -> I
             match TcpListener::bind(door).await {
                 Ok(listener) => from_others = Some(tokio::spawn(between::serve(listener, shared.clone()))),
                 Err(error) => {
-                    tracing::error!(address = %door, %error, "calls of other nodes cannot be taken: free the port, or choose another with --calls-port");
+                    tracing::error!(address = %door, %error, "calls from other nodes cannot be accepted: free the port, or choose another with --calls-port");
                     again = true;
                 }
             }
@@ -260,7 +260,7 @@ async fn follow(
                 let local = LocalTask::new(*task, shared.clone());
                 tokio::spawn(async move {
                     if let Err(error) = local.serve(sockets).await {
-                        tracing::warn!(task.id = %local.id, %error, "a task's calls are no longer taken");
+                        tracing::warn!(task.id = %local.id, %error, "a task's calls are no longer accepted");
                     }
                 })
             }
@@ -276,7 +276,7 @@ async fn follow(
         let serving = AbortOnDropHandle::new(serving);
         callers.insert(*task, Calling { serving, open });
     }
-    failed.inspect_err(|error| tracing::debug!(%error, "a task's calls cannot be taken yet"))
+    failed.inspect_err(|error| tracing::debug!(%error, "a task's calls cannot be accepted yet"))
 }
 
 /// Serves each connection that comes, for as long as it is awaited. Each has a permit of `most`; further ones wait in the kernel, where they cost

@@ -39,7 +39,7 @@ pub(super) async fn serve(listener: Option<OwnedFd>, task: Arc<LocalTask>) -> io
         return std::future::pending().await;
     };
     let listener = UnixListener::from_std(listener.into())?;
-    let what = "a question for certificates";
+    let what = "a request for certificates";
     let serve = |client, _, permit| answer(client, task.clone(), permit);
     accept(listener, what, CONNECTIONS, &mut JoinSet::new(), serve).await;
     Ok(())
@@ -52,7 +52,7 @@ async fn answer(client: UnixStream, task: Arc<LocalTask>, _permit: OwnedSemaphor
     builder.max_concurrent_streams(STREAMS);
     let served = builder.serve_connection(TokioIo::new(client), service).boxed();
     if let Err(error) = served.await {
-        tracing::debug!(task.id = %task.id, %error, "a program's question for certificates broke off");
+        tracing::debug!(task.id = %task.id, %error, "a program's request for certificates broke off");
     }
 }
 

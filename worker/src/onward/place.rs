@@ -98,7 +98,7 @@ impl FromStr for Place {
         if !is_secure && !is_here {
             let secure = scheme.replace("tcp", "tls").replace("http", "https");
             return Err(format!(
-                "everybody on the way to {host} could read the logs: use {secure}, or let something on this host take them"
+                "anybody on the network path to {host} could read the logs: use {secure}, or let something on this host take them"
             ));
         }
         Ok(Self::new(kind, at.as_str(), is_secure))
@@ -157,7 +157,7 @@ impl Sender {
                 let status = within(self.place.post(&self.anchor, path, request)).await??;
                 ensure!(!RETRYABLE.contains(&status), "the log receiver answers {status}");
                 if !status.is_success() {
-                    tracing::warn!(%status, lines = entries.len(), "logs were turned away, and are not sent again");
+                    tracing::warn!(%status, lines = entries.len(), "logs were rejected by the receiver, and are not sent again");
                 }
                 Ok(())
             }

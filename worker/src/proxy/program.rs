@@ -177,7 +177,7 @@ async fn say(worker: &mut ToWorker, message: From) -> io::Result<()> {
 /// Takes out the port on which this node has calls of others, and says why it is not opened: whichever came first would keep the other away.
 fn take_reserved<T>(wanted: &mut BTreeMap<Place, T>, calls_port: u32) -> Option<(HostPort, String)> {
     let port = HostPort::new(u16::try_from(calls_port).ok()?, false);
-    let why = "this node takes calls of other nodes there; publish another port, or start its worker with another --calls-port";
+    let why = "this node uses that port for calls from other nodes; publish another port, or start its worker with another --calls-port";
     let before = wanted.len();
     wanted.retain(|place, _| place.port != port);
     (wanted.len() < before).then(|| (port, format!("host port {port} cannot be opened: {why}")))

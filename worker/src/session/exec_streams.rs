@@ -32,7 +32,7 @@ pub(super) async fn serve(
     let started = async {
         ensure!(
             others < PROGRAMS,
-            "{PROGRAMS} programs run beside tasks of this node; try again later"
+            "{PROGRAMS} exec commands are already running on this node; try again later"
         );
         Ok(exec::start(&runtime, exec::asked(request)?).await?)
     };
@@ -82,7 +82,7 @@ fn end(cause: &ExitCause) -> wire::ExecEnd {
     match cause {
         ExitCause::Code(code) => end.exit_code = Some(*code),
         ExitCause::Signal(signal) => end.signal = Some(*signal),
-        ExitCause::Lost => end.error = "nobody saw how it ended".into(),
+        ExitCause::Lost => end.error = "its exit status is unknown".into(),
     }
     end
 }

@@ -180,7 +180,7 @@ impl Session {
         Some(believed.unwrap_or_else(|doubt| {
             tracing::warn!(
                 %doubt,
-                "this node was off, and believes no single manager: start the others, or join again if they are gone for ever"
+                "this node was offline, and needs more than one manager to confirm who the managers are: start the others, or join again if they are gone for ever"
             );
             Believed::nobody()
         }))

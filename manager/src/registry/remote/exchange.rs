@@ -204,7 +204,7 @@ impl Exchange {
         }
         let begun = self.ask("blobs/uploads/", &Asked::by(Method::POST)).await?;
         let remote = &self.remote;
-        let mut place = remote.sent_to(&remote.place, &begun, "no place for a blob")?;
+        let mut place = remote.sent_to(&remote.place, &begun, "no upload location for a blob")?;
         place.add("digest", &digest.to_string());
         let content = Content::Blob(self.local.store.clone(), digest, size, self.seen.clone());
         self.ask_at(place, &Asked::put(content)).await.map(drop)

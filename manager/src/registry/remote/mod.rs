@@ -60,10 +60,10 @@ pub(crate) enum RemoteError {
     #[error("it sends less than 64 KiB a second")]
     Slow,
     /// Nothing of this name, or not for this user.
-    #[error("it has no such image, or not for everybody")]
+    #[error("it has no such image, or the image is private")]
     NotFound,
     /// It wants another user, or a user at all.
-    #[error("it wants a login that it accepts")]
+    #[error("it requires a login with valid credentials")]
     Login,
     /// It gave as much as it gives for now.
     #[error("it takes no more requests for {} s", .0.as_secs())]

@@ -32,7 +32,7 @@ impl Server {
         self.folders.exit(id).unwrap_or_else(|| {
             let end = lost("its supervisor ended without a record");
             if let Err(error) = self.folders.save_exit(id, &end) {
-                tracing::warn!(task.id = %id, %error, "could not write down an end");
+                tracing::warn!(task.id = %id, %error, "could not record that a task ended");
             }
             end
         })
@@ -47,7 +47,7 @@ impl Server {
                 task.record.process = ProcessId::of(pid).ok();
                 task.state = TaskState::Running;
                 if let Err(error) = self.folders.save(&task.record) {
-                    tracing::warn!(task.id = %id, %error, "could not write down a start");
+                    tracing::warn!(task.id = %id, %error, "could not record that a task started");
                 }
                 tracing::info!(task.id = %id, pid, "task runs");
                 Ok(Reply::Started(task.status()))

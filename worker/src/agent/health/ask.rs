@@ -81,7 +81,7 @@ async fn run(
         ExitCause::Code(0) => return Ok(()),
         ExitCause::Code(code) => format!("exit code {code}"),
         ExitCause::Signal(signal) => format!("signal {signal}"),
-        ExitCause::Lost => "nobody saw how it ended".into(),
+        ExitCause::Lost => "its exit status is unknown".into(),
     };
     Err(match String::from_utf8_lossy(&said).trim() {
         "" => how,

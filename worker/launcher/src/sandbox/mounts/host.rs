@@ -122,7 +122,7 @@ fn open(offers: &[Offer], wanted: &HostFolder, base: u32) -> Result<Placed, Refu
     let mapping = host_mapping(owner, base)?;
     mount_setattr(mount.as_fd(), access, Some(mapping.as_fd())).step_as(
         RefusalCode::Unsupported,
-        "map the ids of a folder of the host, which its file system may not know",
+        "map the ids of a folder of the host, which its file system may not support",
     )?;
     Ok(Placed::new(&wanted.path, mount, Kind::Host(mode)))
 }
@@ -133,9 +133,9 @@ fn find(offers: &[Offer], wanted: &HostFolder) -> Result<(OwnedFd, [u32; 2], u32
     let failed = |error: io::Error| refusal(wanted, &error.to_string());
     let (opened, owner) = below(offer, &wanted.source).map_err(|error| match error {
         Errno::NOENT => refusal(wanted, "it is not there"),
-        Errno::LOOP => refusal(wanted, "a link is on the way, which could lead anywhere"),
+        Errno::LOOP => refusal(wanted, "a link is on the way to it, which could lead anywhere"),
         Errno::XDEV => {
-            let why = "another file system is mounted on the way: that one has to be offered by itself";
+            let why = "another file system is mounted along its path: that one has to be offered by itself";
             refusal(wanted, why)
         }
         error => failed(error.into()),
