@@ -74,6 +74,8 @@ pub const SPEC_BYTES: usize = 64 << 10;
 pub const SPEC_VERSIONS: usize = 8;
 /// Bytes of an image manifest or config (the distribution specification's 4 MiB is its upper bound).
 pub const MANIFEST_BYTES: usize = 1 << 20;
+/// Indexes on the way to an image's manifest. An index may list another (image-spec, image-index.md); multi-platform images have one.
+pub const INDEX_DEPTH: usize = 2;
 /// Layers of an image.
 pub const IMAGE_LAYERS: usize = 128;
 /// Bytes of one blob.

@@ -18,8 +18,6 @@ use super::archive::{self, Part, Parts};
 use super::media;
 use crate::refusal::{Code, OrRefuse as _, Refusal};
 
-/// Index in index (image-spec, image-index.md allows it): one level is what multi-platform images use.
-const INDEX_DEPTH: usize = 2;
 /// What a cluster of these programs can run.
 const ARCHITECTURE: &str = "amd64";
 /// What to do about a damaged image.
@@ -213,7 +211,7 @@ impl Layout {
         let index: IndexFile = self.json("index.json", &index)?;
         let chosen = choose(&self.name, &index.manifests, wanted)?;
         let reference = chosen.name().map(str::to_owned);
-        let listed = self.resolve(chosen.clone(), INDEX_DEPTH)?;
+        let listed = self.resolve(chosen.clone(), limits::INDEX_DEPTH)?;
 
         let (manifest, bytes) = self.document(&listed)?;
         let parsed: ManifestFile = self.json("manifest", &bytes)?;
@@ -547,8 +545,11 @@ mod tests {
     #[test]
     fn an_index_of_platforms_is_followed_to_ours_and_no_deeper_than_needed() {
         assert!(nested(&["arm64", "amd64"], 1).is_ok());
-        assert!(nested(&["amd64"], INDEX_DEPTH).is_ok());
-        assert_eq!(nested(&["amd64"], INDEX_DEPTH + 1), Err(Code::UnsupportedImage));
+        assert!(nested(&["amd64"], limits::INDEX_DEPTH).is_ok());
+        assert_eq!(
+            nested(&["amd64"], limits::INDEX_DEPTH + 1),
+            Err(Code::UnsupportedImage)
+        );
         assert_eq!(nested(&["arm64"], 1), Err(Code::UnsupportedImage));
     }
 

@@ -59,24 +59,7 @@ impl Exchange {
     /// Takes the image into the store, except for blobs that the managers have. Returns the digest and size of its manifest. The tag is
     /// looked up once.
     pub(crate) async fn import(&self) -> Result<(Digest, u64), RemoteError> {
-        let asked = Asked {
-            accept: MANIFESTS,
-            ..Asked::default()
-        };
-        let mut content = self.reference.content();
-        let mut expected = self.reference.digest;
-        let (digest, manifest) = loop {
-            let mut answer = self.ask(&format!("manifests/{content}"), &asked).await?;
-            let found = answer.all(limits::MANIFEST_BYTES).await?;
-            let digest = Digest::of(&found);
-            if expected.is_some_and(|it| it != digest) {
-                return Err(BlobError::Damaged(digest).into());
-            }
-            match image::of_this_platform(&found)? {
-                None => break (digest, found),
-                Some(one) => (content, expected) = (one.to_string(), Some(one)),
-            }
-        };
+        let (digest, manifest) = self.manifest().await?;
         let (_, image) = image::parse(digest, &manifest)?;
         let incoming = self
             .local
@@ -91,6 +74,29 @@ impl Exchange {
         };
         self.each_blob(&image, digest, take).await?;
         Ok((digest, image.manifest_size))
+    }
+
+    /// Fetches the manifest for this platform, by way of the indexes that lead to it.
+    async fn manifest(&self) -> Result<(Digest, Vec<u8>), RemoteError> {
+        let asked = Asked {
+            accept: MANIFESTS,
+            ..Asked::default()
+        };
+        let mut content = self.reference.content();
+        let mut expected = self.reference.digest;
+        for _ in 0..=limits::INDEX_DEPTH {
+            let mut answer = self.ask(&format!("manifests/{content}"), &asked).await?;
+            let found = answer.all(limits::MANIFEST_BYTES).await?;
+            let digest = Digest::of(&found);
+            if expected.is_some_and(|it| it != digest) {
+                return Err(BlobError::Damaged(digest).into());
+            }
+            match image::of_this_platform(&found)? {
+                None => return Ok((digest, found)),
+                Some(one) => (content, expected) = (one.to_string(), Some(one)),
+            }
+        }
+        Err(RemoteError::Format("indexes that are nested too deeply"))
     }
 
     /// Sends the blobs that the registry does not have, and then the manifest, which makes them an image.

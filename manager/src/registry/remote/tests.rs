@@ -176,6 +176,28 @@ async fn a_registry_that_lies_gets_nothing_in() {
     }
 }
 
+#[tokio::test]
+async fn indexes_are_followed_to_a_depth_and_no_further() {
+    for (depth, is_taken) in [(limits::INDEX_DEPTH, true), (limits::INDEX_DEPTH + 1, false)] {
+        let mut contents = vec![LAYER.to_vec(), CONFIG.to_vec(), manifest()];
+        for _ in 0..depth {
+            let inner = Digest::of(contents.last().expect("a manifest")).to_string();
+            let index = serde_json::json!({ "manifests": [{ "digest": inner }] });
+            contents.push(index.to_string().into_bytes());
+        }
+        let (remote, serving) = serve(move |_, request| {
+            let is_meant = |it: &&Vec<u8>| request.uri().path().ends_with(&Digest::of(it).to_string());
+            // The tag names the outermost index.
+            let found = contents.iter().find(is_meant).or(contents.last());
+            reply(200, &[], found.expect("an index").clone())
+        })
+        .await;
+        let imported = import(remote).await;
+        assert_eq!(imported.is_ok(), is_taken, "{depth}: {imported:?}");
+        serving.abort();
+    }
+}
+
 #[test]
 fn challenges_are_read() {
     let text = r#"realm="https://a.example/t?x=1",service="r, s" , scope=plain"#;
