@@ -1,4 +1,4 @@
-//! Which commit a report is of.
+//! Records the commit that is being built, so that reports can name it.
 
 use std::process::Command;
 

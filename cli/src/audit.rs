@@ -1,4 +1,5 @@
-//! `audit`: what was done to the cluster's identities, secrets and keys, by whom; and the proof that nobody rewrote it.
+//! `audit`: shows who changed the cluster's identities, secrets and keys, and verifies that this log was not
+//! rewritten.
 
 mod verify;
 

@@ -1,4 +1,5 @@
-//! `cp`, `volume export` and `volume import`: files between here and a task or volume, as a tar archive on the way.
+//! `cp`, `volume export` and `volume import`: copy files between this machine and a task or volume, as a tar
+//! archive.
 //!
 //! What comes from a task is not trusted: it is unpacked into a new folder, and nothing in it leads out of there.
 

@@ -1,4 +1,4 @@
-//! `explain`: for each node every filter that refuses, and the nearest fix.
+//! `explain`: shows which scheduler filters refuse each node, and suggests the smallest fix.
 
 use bulkhead_proto::wire::{CallVerdict, ExplainRequest, ExplainResponse, Task};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! `bulkhead`: parses the line, runs it, and turns the end into an exit code.
+//! `bulkhead`: parses the command line, runs the command, and turns its result into an exit code.
 
 use std::process::ExitCode;
 

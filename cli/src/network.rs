@@ -1,4 +1,4 @@
-//! `network`: services of one may call each other.
+//! `network`: manages networks. Services in the same network may call each other.
 
 use bulkhead_proto::object::Stored as _;
 use bulkhead_proto::wire::{Label, Listed, Network};

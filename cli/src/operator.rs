@@ -1,5 +1,5 @@
-//! `operator`: who may command the cluster. A key never crosses the wire: each is made where it is used, or by the
-//! operator who hands it on.
+//! `operator`: manages who may command the cluster. Private keys are never sent to the cluster: a key is made
+//! by its user, or by the operator who hands it over.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;

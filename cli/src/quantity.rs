@@ -1,4 +1,4 @@
-//! Durations, sizes and CPUs in the grammar that Docker's users have in their fingers.
+//! Durations, sizes and numbers of CPUs, in the notation that Docker uses.
 
 use std::time::Duration;
 

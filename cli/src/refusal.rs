@@ -1,4 +1,4 @@
-//! Refusals that a person can act on.
+//! The errors that the command prints. Each says what went wrong and what to do next.
 
 use std::fmt::{self, Display};
 use std::path::Path;

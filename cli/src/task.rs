@@ -1,4 +1,4 @@
-//! `task`: the attempts to fill the slots of services.
+//! `task`: the commands for tasks. A task is one attempt to run one replica of a service.
 
 use std::cmp::Reverse;
 

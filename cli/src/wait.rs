@@ -1,4 +1,5 @@
-//! Waiting for the cluster to get where it was told to go: bounded, and ended by Ctrl-C without undoing anything.
+//! Waits, with a timeout, until the cluster has carried out a change. Ctrl-C ends the wait and does not undo
+//! the change.
 
 use std::time::Duration;
 

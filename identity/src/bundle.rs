@@ -1,4 +1,4 @@
-//! The trust bundle: the roots of one cluster, and the two questions that are asked of them.
+//! The trust bundle: the root certificates of one cluster, and the verification of certificates against them.
 
 use std::sync::Arc;
 use std::time::Duration;

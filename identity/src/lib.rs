@@ -1,5 +1,5 @@
-//! Who is who: keys, certificate requests, the certificate profile, tickets, the trust bundle, and TLS 1.3
-//! configurations that swap while connections go on.
+//! The identities of nodes: keys, certificate requests, the certificate profile, tickets, the trust bundle,
+//! and TLS 1.3 configurations that can be replaced while connections stay open.
 //!
 //! The mapping from a certificate to (cluster, node, role) lives here and nowhere else. What only the certificate
 //! authority needs is behind the feature `authority`, which only the manager turns on.

@@ -1,4 +1,5 @@
-//! The log of a program, so that nobody who causes lines can fill the disk with them, or write what looks like another line.
+//! Sets up a program's logging, so that an attacker can neither fill the disk with log lines nor forge a
+//! line.
 //!
 //! Much of what is logged was caused by a caller, some of whom proved nothing, and holds what that caller sent. So each text
 //! has a limit and stays on its line, and of each kind of line only so many are written in a time; the others are counted,

@@ -1,4 +1,4 @@
-//! How every program reaches others and is reached: one TCP connection, one listener, one stream of the local socket.
+//! The network primitives of all programs: TCP connections, listeners, and streams of the local socket.
 //!
 //! In a program these are the system's. With the feature `simulated` a simulation may put its own network in their place,
 //! for its own thread ([`crate::simulated`]); no program turns that feature on.

@@ -1,4 +1,5 @@
-//! Who is at the other end of a connection, as its handshake proved: the request extension that authorisation reads.
+//! The identity that a peer proved in the TLS handshake. It is attached to each request, where authorisation
+//! reads it.
 
 use std::io;
 use std::net::SocketAddr;

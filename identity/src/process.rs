@@ -1,4 +1,4 @@
-//! What a network program gives up before it speaks to anyone.
+//! Drops the privileges of a program before it uses the network.
 //!
 //! [`harden`] at the start of `main`, before threads; [`confine`] once the listening sockets' ports are known to be
 //! allowed and before the runtime starts. Both only ever take away. Manager and worker never execute a program, never

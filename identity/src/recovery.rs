@@ -1,4 +1,4 @@
-//! The recovery key: what opens the backups of a cluster whose managers are gone.
+//! The recovery key, which decrypts a cluster's backups after its managers are lost.
 //!
 //! The cluster knows the public half alone, so that neither a manager nor whoever finds a backup can open one. The private
 //! half is a line of text in a file of the operators'. It ends with four bytes of its own hash: a copy from paper that is

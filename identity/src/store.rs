@@ -1,4 +1,4 @@
-//! The key file: all that makes a program the node that it is, in one file that is replaced at once or not at all.
+//! The key file, which holds a node's whole identity and is replaced atomically.
 //!
 //! Key, certificate and roots change together, so they stand together: after a crash a node is what it was before or
 //! what it was to become. It is for its owner alone: who reads it is this node. With autolock on, all of a manager's file

@@ -1,4 +1,5 @@
-//! Unlock keys: what a manager's key file is sealed with where autolock is on, in one piece of text that a person keeps.
+//! Unlock keys. With autolock on, an unlock key encrypts each manager's key file, and an operator keeps it as
+//! a piece of text.
 //!
 //! `BULKHEAD-UNLOCK-1-<generation>-<key and check, base32>`. The generation rises with each rotation, so that a file and a
 //! key that do not belong together can say so. The check tells a mistyped key from a wrong one before anything is tried.

@@ -1,4 +1,5 @@
-//! Who a task is to other tasks: a SPIFFE identity (X.509-SVID) that lives for an hour.
+//! The identity that a task shows to other tasks: a SPIFFE certificate (X.509-SVID) that is valid for an
+//! hour.
 //!
 //! It names a service and one of its tasks, and its issuer is no root of the cluster: no method of a manager accepts it, and no node's
 //! certificate passes here. The key is with the proxy of the node that runs the task; the task never sees it. What comes from outside by a published

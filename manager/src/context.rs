@@ -1,4 +1,4 @@
-//! What all parts of a running manager work with.
+//! The handles that all parts of a running manager share.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Whether this manager's replica may still be trusted to decide: pure state, fed by the loop that asks the leader.
+//! Tracks whether this manager's replica is recent enough to base decisions on. It does no I/O: a loop that
+//! polls the leader feeds it.
 //!
 //! A replica that is cut off keeps answering from what it last knew, so a revoked key would stay good there for ever.
 //! It is fresh only for a short time after a question that the leader answered and that it has applied past.

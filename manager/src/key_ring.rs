@@ -1,4 +1,5 @@
-//! The cluster key ring: what seals secrets and the root's key inside the replicated state.
+//! The cluster's key ring: the keys that encrypt secrets and the root's private key inside the replicated
+//! state.
 //!
 //! Each epoch is one random key, enveloped (HPKE, RFC 9180) to each manager's own X25519 key, so that the state itself,
 //! its snapshots and its backups hold no plaintext. Epoch keys are opened when first needed and wiped with the ring.

@@ -1,4 +1,4 @@
-//! The manager: what decides about nodes, services and secrets from the replicated state.
+//! The manager: it makes the decisions about nodes, services and secrets, based on the replicated state.
 
 pub mod audit;
 pub mod authz;

@@ -1,5 +1,5 @@
-//! How transactions reach the log: a client's from any manager, whole, through whoever leads; a controller's only from
-//! the leader of the term that it planned in.
+//! Submits transactions to the Raft log. Any manager forwards a client's transaction to the current leader. A
+//! controller's transaction is accepted only from the leader of the term in which it was planned.
 //!
 //! A `Proposer` cannot read the state, as a view cannot write it.
 

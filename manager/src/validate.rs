@@ -1,5 +1,5 @@
-//! Checks what an operator asks for, before it becomes part of the state: every mistake at once, each with its field
-//! and what to write instead.
+//! Validates an operator's request before it changes the state. All mistakes are reported together, each with
+//! its field and a suggested correction.
 //!
 //! What the launcher would refuse later is refused here, where the operator still looks. Zero and empty mean the
 //! default; defaults are filled in when a task is started, so that a spec keeps saying what was asked for. Values of

@@ -1,4 +1,4 @@
-//! The stable names of refusals, and how a command that they end exits.
+//! The stable error codes, and the exit code of the command line for each.
 //!
 //! Managers and the command line share them: a manager's refusal crosses the wire as a gRPC status with its code and
 //! next step in the metadata. Both are interfaces: a number or a code that was published keeps its meaning.

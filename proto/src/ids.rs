@@ -1,4 +1,4 @@
-//! Names of things: newtypes, so that two of them cannot be swapped.
+//! The ids of things. Each kind has its own newtype, so that ids of different kinds cannot be confused.
 //!
 //! Object ids are 128 random bits chosen by the client (stable across its retries) and written as 26 lower-case
 //! base32 characters (RFC 4648 §6, no padding). What a person may type instead is in [`crate::selector`].

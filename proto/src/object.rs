@@ -1,6 +1,7 @@
-//! The kinds of objects that the replicated state holds. Each is said once, in [`objects!`]: what people call it and how they list
-//! it, the name that is unique in its kind, what it refers to, and what of it no operator is shown. The state, its watchers, the
-//! audit log, the lists of managers and the command line follow from that table.
+//! The kinds of objects in the replicated state. The table in [`objects!`] defines each kind: its name for
+//! people, how it is listed, its unique name, the objects that it refers to, and the fields that are hidden
+//! from operators. The state, its watchers, the audit log, the managers' lists and the command line all use
+//! that table.
 //!
 //! A new kind is an entry there, its message in `object.proto`, and the rules that `apply` has for it alone.
 

@@ -1,4 +1,4 @@
-//! Ports of a worker that services publish. Those of TCP and of UDP have nothing to do with each other.
+//! The ports that services publish on a worker. A TCP port and a UDP port of the same number are independent.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};

@@ -1,4 +1,5 @@
-//! How a text names an object, and which names objects get, so that an id is never read as a name nor a name as an id.
+//! Rules for selecting an object by name or id, and for valid names, so that a name is never mistaken for an
+//! id or the reverse.
 //!
 //! - A text of the shape of a whole id is an id, whatever anything is called, and no new object gets such a name.
 //! - Any other text is a name. From [`SHORT_ID_CHARS`] characters on, which is what tables show of an id, it may be the start of

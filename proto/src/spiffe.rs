@@ -1,5 +1,5 @@
-//! The SPIFFE Workload API, generated. It has no package, and its methods stand in nobody's table of callers: who may call them is who
-//! reaches them, a task's own program.
+//! The generated code of the SPIFFE Workload API. It has no protobuf package. Its methods are not in the
+//! table of callers, because only a task's own program can reach them.
 #![allow(
     missing_debug_implementations,
     unreachable_pub,

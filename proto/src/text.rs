@@ -1,5 +1,5 @@
-//! How text of others is shown: names, labels, log lines, the errors of servers. Whatever it holds, it cannot move a terminal's
-//! cursor, colour or clear what is there, turn a line around or hide in it.
+//! Escapes untrusted text for display: names, labels, log lines and the errors of servers. The result cannot
+//! move a terminal's cursor, change colours, clear the screen, reverse a line or hide characters.
 //!
 //! What would do so is written as `\u{202e}`. Letters of every language, their marks and emoji stay as they are. What has been
 //! shown once may be shown again: nothing in it changes.

@@ -1,4 +1,5 @@
-//! Which step brings the voters towards what is desired. Pure: the replica takes one step and asks again.
+//! Computes the next step from the current voters towards the desired voters. It is a pure function, which
+//! the replica calls again after each step.
 //!
 //! One voter at a time, additions before removals, a learner first and only once it has caught up; a joint
 //! configuration that a crash left behind is flattened before anything else. Standing still is always an answer: a desired

@@ -1,4 +1,5 @@
-//! A manager's store, the log and the newest snapshot of one folder: where it is and under what it is sealed.
+//! A manager's store, which is the log and the newest snapshot in one folder: its location and its encryption
+//! keys.
 //!
 //! A replica runs over it ([`crate::Replica::start`]). When a quorum is lost for good, or all managers are, nobody can
 //! commit anything any more. What comes after is a store of a higher cluster epoch that begins with a state as if it had

@@ -1,4 +1,4 @@
-//! A program beside a task, as the worker holds it: its streams, and how it goes. The launcher runs it.
+//! The worker's handle on an extra program that the launcher runs in a task: its streams and its status.
 
 use crate::agent::start::{or_default, task_spec};
 use crate::agent::{Assignment, Image, assignment};

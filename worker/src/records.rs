@@ -1,4 +1,5 @@
-//! What this worker remembers across its own restarts: each task's last seen state, and how far the managers were.
+//! The records that survive a restart of the worker: each task's last observed state, and how recent the
+//! managers' last assignments were.
 //!
 //! Each has a file of its own, which a crash leaves whole. Most of it may be lost and rebuilt: without it a returning worker learns the same from
 //! the launcher's list and the managers' assignments. What nobody else knows is on the disk when it is acted upon: that a task was about to be

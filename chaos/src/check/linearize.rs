@@ -1,4 +1,4 @@
-//! A search for an order of all operations that fits the times and what each was told.
+//! Searches for an order of all operations that agrees with their start and end times and with their results.
 //!
 //! Just-in-time linearization (Gavin Lowe, "Testing for linearizability", 2017): events are taken in the order of time, and
 //! an operation is placed as late as its answer allows, with whatever has to come before it. What is kept are the

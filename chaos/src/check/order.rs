@@ -1,5 +1,5 @@
-//! A check that takes the log's indexes at their word: operations in the order of their indexes must make sense, and that
-//! order must be one that the times allow. It takes as long as sorting.
+//! A fast check that trusts the log indexes in the answers. Sorted by index, the operations must give the
+//! recorded results, and their order must agree with their start and end times.
 
 use std::collections::HashMap;
 

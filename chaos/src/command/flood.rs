@@ -1,4 +1,4 @@
-//! `bulkhead-chaos flood`: whether a cluster stands as many writes as the processors can do.
+//! `bulkhead-chaos flood`: tests whether a cluster stays stable under as many writes as the processors allow.
 
 use std::io::Write;
 use std::time::Duration;

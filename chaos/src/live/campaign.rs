@@ -1,4 +1,5 @@
-//! A campaign from beginning to end: the cluster comes up, is broken and mended while clients use it, is judged, and goes.
+//! Runs one campaign: starts the cluster, injects and undoes faults while clients use it, checks the result,
+//! and removes the cluster.
 
 use std::cell::Cell;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Rectangles and words, drawn as SVG and as PNG at once: the same picture for a page and for where no SVG is shown.
+//! Draws rectangles and text as both SVG and PNG. The PNG is for viewers that cannot show SVG.
 
 use std::convert::Infallible;
 use std::io;

@@ -1,4 +1,4 @@
-//! From when to when each fault lasted, and what ended it.
+//! Works out when each fault began and ended, and what ended it.
 
 use serde::Serialize;
 

@@ -1,5 +1,6 @@
-//! The shortest run that still fails: strikes are left out, halves first, then ever smaller pieces (Zeller and Hildebrandt,
-//! "Simplifying and Isolating Failure-Inducing Input", 2002), then clients and time.
+//! Shrinks a failing run to the shortest one that still fails. It leaves out faults, in ever smaller groups
+//! (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", 2002), and then reduces the
+//! clients and the duration.
 
 use std::time::Duration;
 

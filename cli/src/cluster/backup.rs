@@ -1,4 +1,4 @@
-//! `cluster backup`: making one, and looking at one without a cluster.
+//! `cluster backup`: creates a backup, or examines a backup file without a cluster.
 
 use std::collections::BTreeMap;
 use std::fs::File;

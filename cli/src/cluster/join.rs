@@ -1,4 +1,4 @@
-//! `cluster join`: each hop of joining as a line of a checklist.
+//! `cluster join`: joins a cluster, and prints each step as a line of a checklist.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr as _;

@@ -1,4 +1,5 @@
-//! `cluster key-ring`: new keys for what is sealed in the state, and on every manager's disk.
+//! `cluster key-ring`: replaces the keys that encrypt secrets in the state, and the data on each manager's
+//! disk.
 
 use bulkhead_proto::wire::{ClusterStatus, RotateKeyRingRequest};
 use clap::Subcommand;

@@ -1,4 +1,5 @@
-//! `cluster unlock` and `cluster unlock-key`: the key that managers wait for where autolock is on.
+//! `cluster unlock` and `cluster unlock-key`: enter and manage the key that a manager needs to start when
+//! autolock is on.
 
 use std::io::{BufRead as _, Read as _};
 use std::path::{Path, PathBuf};

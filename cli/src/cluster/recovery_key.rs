@@ -1,5 +1,5 @@
-//! `cluster recovery-key`: the key that opens backups. Its private half is made here and never crosses the wire but to the
-//! one manager that restores.
+//! `cluster recovery-key`: manages the key that decrypts backups. The private key is made here, and is only
+//! ever sent to a manager that restores a backup.
 
 use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;

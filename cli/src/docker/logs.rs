@@ -1,4 +1,4 @@
-//! Logs of a service as Docker's clients read them: frames of one line, each with the stream that it is of.
+//! Sends a service's logs in Docker's format: one frame for each line, marked as stdout or stderr.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! `api docker`: a part of Docker's API on a socket of this machine, for tools that look at a cluster, and where that is asked for change it.
+//! `api docker`: serves a part of Docker's API on a local socket. Tools can read the cluster through it, and
+//! change the cluster if `--allow-changes` is given.
 //!
 //! A request that has no true answer here gets an error that says why.
 

@@ -1,5 +1,5 @@
-//! An archive of another tool as one table of its files: a tar, compressed or not, that holds an OCI layout or what `docker save`
-//! wrote before version 25.
+//! Indexes the files of an image archive. The archive is a tar, compressed or not, that holds an OCI layout
+//! or the format that `docker save` wrote before version 25.
 
 use std::collections::BTreeMap;
 use std::fs::File;

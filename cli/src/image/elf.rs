@@ -1,4 +1,4 @@
-//! Is this file a program that runs alone? Reads the ELF header and the program headers, nothing else.
+//! Checks that a file is a statically linked program. It reads only the ELF header and the program headers.
 
 const EXECUTABLE: u16 = 2;
 const SHARED: u16 = 3; // position-independent programs too

@@ -1,4 +1,4 @@
-//! The keys below `deploy` of a service: how many of it run, where, with how much, and how tasks are replaced.
+//! The keys under a service's `deploy`: replicas, placement, resources, and how tasks are replaced.
 
 use bulkhead_proto::constraint::{self, Constraint};
 use bulkhead_proto::wire::{GenericResource, Resources, RestartPolicy, ServiceSpec, UpdatePolicy};

@@ -1,5 +1,5 @@
-//! Files that travel along with a stack: configs, and what stands beside the stack file. They become one more layer of the service's tasks,
-//! which is named by its content, so that nothing is sent twice.
+//! Packs a stack's configs, and the local files that it mounts, into an extra layer of the service's tasks.
+//! The layer is named by its content, so it is uploaded only once.
 
 use std::collections::BTreeMap;
 use std::fs;

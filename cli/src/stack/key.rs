@@ -1,5 +1,5 @@
-//! The keys of a stack file: each has a line in a table that says what becomes of it, how it is read, and where a spec has it. `stack export` and
-//! the documentation follow from the same tables.
+//! The tables that define the keys of a stack file. An entry says whether its key is supported, how it is
+//! read, and which field of the spec it sets. `stack export` and the documentation use the same tables.
 
 use std::path::Path;
 use std::rc::Rc;

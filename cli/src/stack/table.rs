@@ -1,4 +1,5 @@
-//! The table of all keys, for the documentation and 'bulkhead help stack-keys'. It is made of what reads them, so it cannot say anything else.
+//! Prints the table of all keys, for the documentation and 'bulkhead help stack-keys'. It is generated from
+//! the parser's own tables, so the two cannot disagree.
 
 use super::key::{Fate, Key};
 use super::{deploy, project, resource, service};

@@ -1,4 +1,5 @@
-//! What a joining node keeps between two tries, so that it asks as the same node: its key, the request's id, and the request.
+//! A joining node keeps its key, its request and the request's id between attempts, so that a retry counts as
+//! the same node.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,5 +1,5 @@
-//! The calling end: whoever answers must prove a manager of the cluster, by chain, name, role and, where it matters,
-//! node id.
+//! The TLS client. It checks that the server is a manager of the cluster: by certificate chain, name and
+//! role, and by node id when a particular manager is wanted.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Networks: services of one may call each other.
+//! Networks. Services in the same network may call each other.
 
 use std::collections::BTreeMap;
 

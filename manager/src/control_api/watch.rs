@@ -1,4 +1,4 @@
-//! Changes as they are committed, from an index that the caller knows.
+//! Streams changes as they are committed, starting from a log index that the caller gives.
 //!
 //! The stream ends with its caller's right to it: the authorisation layer sees to that.
 

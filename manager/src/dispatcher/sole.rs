@@ -1,6 +1,7 @@
-//! One key has one session in the whole cluster: the record of a worker names the one that counts. A second one is refused while
-//! the worker goes on with the first, and nothing is assigned in a session before it is committed to be the one. Where the first
-//! one's manager cannot be asked, the second takes its place, and that manager ends it once it hears of it.
+//! Ensures that a worker's key has only one session in the whole cluster. The worker's record names the valid
+//! session, and a session gets no assignments until that record is committed. A second session is refused
+//! while the first is in use. If the first session's manager cannot be reached, the second replaces the
+//! first, and that manager ends the first once it sees the change.
 
 use std::net::IpAddr;
 use std::time::Duration;

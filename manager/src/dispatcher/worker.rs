@@ -1,4 +1,4 @@
-//! What a worker's session writes into the state beside reports: what the worker says of itself, and that volumes are gone.
+//! Commits a worker's description of itself, and its confirmations that volumes were removed.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The loop that keeps a replica fresh, and the handle by which the rest of a manager asks.
+//! The loop that keeps a replica fresh, and the handle through which other modules check that it is.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

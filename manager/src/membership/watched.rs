@@ -1,5 +1,5 @@
-//! Watches the managers over several looks in a row. The leader marks a silent manager as down, and removes from the quorum a demoted
-//! manager that does not leave by itself.
+//! Watches the managers over time. The leader marks a silent manager as down, and removes a demoted manager
+//! from the quorum if it does not leave by itself.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Which workers are down: the leader's state, fed with the ages that every manager reports of its streams.
+//! The leader's record of which workers are down. It is based on how long ago each manager last heard from
+//! its workers.
 //!
 //! A manager reports *how long ago* it heard from a worker, so that no two clocks are compared. What the leader does
 //! not know it assumes in the worker's favour: a new leader, or one that lost a reporter, waits

@@ -1,4 +1,5 @@
-//! Services that run at times, which are written as crontab(5) has them, with a time zone behind: `0 3 * * * Europe/Berlin`.
+//! The schedules of services that run at set times. A schedule is written as in crontab(5), followed by a
+//! time zone: `0 3 * * * Europe/Berlin`.
 //!
 //! Which runs there were follows from the tasks: nothing is remembered that a new leader could miss, and no run begins twice. When the clocks
 //! change, a time that there is not that day is passed over, and one that comes twice is one run.

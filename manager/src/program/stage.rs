@@ -1,4 +1,5 @@
-//! Where a manager program stands: in no cluster, entering one, locked, a member, or a standby.
+//! The stage that a manager program is in: outside any cluster, entering a cluster, locked, a member, or a
+//! standby.
 
 use std::mem::discriminant;
 use std::sync::{Arc, MutexGuard, PoisonError};

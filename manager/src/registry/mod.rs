@@ -1,4 +1,5 @@
-//! The cluster's own image store: blobs on every manager that needs them, and the proof that an image is whole.
+//! The cluster's own image store. It copies blobs to the managers that need them, and checks that an image is
+//! complete.
 //!
 //! A blob is acknowledged to its sender when it stands on this manager; an image is committed only when a majority of
 //! the managers hold all of its blobs. The others take them from a peer at the first need.

@@ -1,4 +1,5 @@
-//! Why a task has no node: each node with every filter that refused it, and the nearest fix.
+//! Explains why a task has no node: it lists the filters that refused each node, and suggests the smallest
+//! fix.
 
 use std::collections::{BTreeMap, BTreeSet};
 

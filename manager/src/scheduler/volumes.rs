@@ -1,4 +1,5 @@
-//! Where volumes are: a task runs on the node that has its own, and a volume without a node gets that of its first task.
+//! Places tasks that use volumes. A task runs on the node that holds its volumes, and a new volume is put on
+//! the node of its first task.
 
 use std::collections::BTreeMap;
 

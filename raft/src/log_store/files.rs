@@ -1,4 +1,5 @@
-//! The files of a store's folder: what they are called, how the small ones read, how segments come and go.
+//! The files in a store's folder: their names, the format of the small files, and the creation and removal of
+//! segments.
 //!
 //! ```text
 //! store             whose store this is; written last when a store is made, so that a folder without it holds nothing

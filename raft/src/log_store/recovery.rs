@@ -1,4 +1,5 @@
-//! Opening a store: what is there, what of it was acknowledged, and what to do about the rest.
+//! Recovers a store when it is opened: finds the records on disk, works out which were acknowledged, and
+//! deals with the rest.
 //!
 //! Frames are read in order until one is not the next one. There the log ends, and everything from there on is either
 //! a torn tail, which nobody was told about and which is cut, or damage, which stops the manager. It is damage if

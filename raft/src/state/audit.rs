@@ -1,4 +1,5 @@
-//! The audit log: made by `apply` from what a transaction really changed, so that no way to a change can forget its record.
+//! The audit log. `apply` derives its records from the changes that a transaction made, so no code path can
+//! forget a record.
 //!
 //! The log is a chain of hashes ([`bulkhead_proto::audit`]). The state keeps its newest records and the head of those that
 //! are gone, so that what is kept can be followed from there; its digest covers the head.

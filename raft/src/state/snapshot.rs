@@ -1,4 +1,5 @@
-//! A state as bytes, in chunks that each decode alone, so that neither side holds it encoded as a whole.
+//! Encodes a state in chunks that can be decoded separately, so that neither writer nor reader holds the
+//! whole encoding in memory.
 
 use std::sync::Arc;
 

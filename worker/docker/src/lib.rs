@@ -1,5 +1,5 @@
-//! The part of Docker's API (1.41) that looks at a swarm, answered from what managers list: for the operator's socket (`bulkhead api docker`) and
-//! for tasks that may look at the cluster.
+//! The read-only Swarm part of Docker's API (1.41), answered from the managers' lists of objects. It serves
+//! the operator's socket (`bulkhead api docker`), and tasks that may read the cluster.
 //!
 //! It changes nothing and asks nobody itself: a [`Cluster`] gives the lists. What cannot be answered truly is an error that says why.
 

@@ -1,4 +1,5 @@
-//! A program beside a running task: it joins the task's sandbox, and is confined there as the task's own program was.
+//! Runs an extra program in a running task. The program joins the task's sandbox, and is confined like the
+//! task's own program.
 //!
 //! One process watches each, executed from the launcher's sealed copy as supervisors are. The task cannot see it. It tells
 //! the worker how the program goes, and ends the program when the worker closes its socket.

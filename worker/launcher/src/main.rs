@@ -1,5 +1,6 @@
-//! `bulkhead-launcher`: the root part of a worker node, and, executed again under other names by
-//! itself, the task supervisor, the unpacker, what watches a program beside a task, and the first stage of worker and proxy.
+//! `bulkhead-launcher`: the root program of a worker node. It also executes itself under other names, to act
+//! as a task's supervisor, the unpacker of layers, the watcher of an exec, or the first stage of worker and
+//! proxy.
 
 use bulkhead_launcher::forget::forget;
 use bulkhead_launcher::launcher::{Options, run};

@@ -1,4 +1,4 @@
-//! A launcher that a plain user starts: root of a user namespace of its own, and nobody else's.
+//! Rootless mode: a launcher that a plain user starts is root only inside its own user namespace.
 //!
 //! The ids of its worker, of images and of tasks are the user's subordinate ids, as distributions set them up in `/etc/subuid` and
 //! `/etc/subgid`. Only `newuidmap` and `newgidmap` may map them, which belong to the system. There are too few for a range of each

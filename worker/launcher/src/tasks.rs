@@ -1,4 +1,4 @@
-//! What is written down about tasks: one folder each, below the launcher's own.
+//! The records of tasks on disk: one folder for each task, inside the launcher's data folder.
 //!
 //! `record` is written before anything is made, so that after a crash whatever was made is found and
 //! removed; `exit` is the supervisor's; `current` and `previous` are the log; `control` is the

@@ -1,4 +1,4 @@
-//! Folders of volumes, below the launcher's own.
+//! The folders of volumes, inside the launcher's data folder.
 //!
 //! Each has one folder in it, `root`, which the image range owns. Where the volume has a size, a file system of its own goes over that
 //! folder, from the file `disk` beside it, in the mount namespaces of those who use it and nowhere else.

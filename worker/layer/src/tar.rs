@@ -1,4 +1,4 @@
-//! A tar reader with one strict meaning.
+//! A strict tar reader, which refuses archives that could be read in more than one way.
 //!
 //! Archives are parsed differently by different programs (CVE-2025-62518 and its kind): what one
 //! scans, another extracts. Here whatever has two readings is refused: a PAX size that disagrees with the

@@ -1,4 +1,5 @@
-//! Workers that run nothing, many in one program: to see and to measure how a cluster does at a size that no machine has.
+//! Simulates many workers in one process, without running their tasks, to test and measure very large
+//! clusters.
 //!
 //! To the managers each is a worker: it joins with a ticket, has a key, a certificate and a session of its own over its own mutual TLS,
 //! follows roots and renewals, and reports of its tasks. Only the tasks are pretended: they run from the moment they are assigned until

@@ -1,4 +1,4 @@
-//! What a manager assigns, checked: everything behind these types has ids of the right length, known states and
+//! A validated assignment from a manager. These types guarantee ids of the right length, known states and
 //! bounded lists.
 
 use bulkhead_launcher::message::{Compression, DiffId, FileOwner, SecretFile, VolumeId as LaunchVolume};

@@ -1,5 +1,5 @@
-//! The assignments of this node as a session delivers them: complete first, then differences, never older than
-//! what was seen before.
+//! This node's assignments. A session sends the full set first and then differences, and an update that is
+//! older than one already seen is not accepted.
 
 use super::assignment::{Assignment, Image, Layer, Malformed, id};
 use crate::calls::table::{self, Services};

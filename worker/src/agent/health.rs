@@ -1,4 +1,5 @@
-//! Whether a running task does its work, by the checks of its service or image. Pure; [`ask`] carries a check out.
+//! Decides whether a running task is healthy, by the health checks of its service or image. It does no I/O:
+//! [`ask`] runs the checks.
 //!
 //! A task counts as running once a check passed, so that updates and published ports wait for it. One that no longer passes is
 //! stopped, and what follows is as after any other failure.

@@ -1,4 +1,4 @@
-//! What to do next about the assignments: a comparison of what is wanted with what the launcher has.
+//! Decides the agent's next actions, by comparing the assignments with the tasks that the launcher has.
 //!
 //! Pure and idempotent. A start of this program, a new session and an ordinary change take the same path, so
 //! adopting tasks after a restart is not a case of its own: a task that the launcher runs with the fencing epoch of

@@ -1,4 +1,4 @@
-//! Carries plans out: the loop around [`plan`], with all judgement there.
+//! The agent's loop. It carries out the actions that [`plan`] decides on.
 //!
 //! Each pass lists what is, plans, notes what was seen and spawns what is to be done. Whatever wakes the loop carries no
 //! decision of its own, so restart, new assignments and a task's end take one path.

@@ -1,5 +1,5 @@
-//! Addresses of tasks and services as programs see them, all in 10.64.0.0/12. They lead nowhere outside of a task's own network, where every
-//! address is local, so nobody has to hand them out: each follows from who has it.
+//! The virtual addresses of tasks and services, all in 10.64.0.0/12. They have a meaning only inside a task's
+//! own network. Each address is computed from its owner, so nobody has to allocate them.
 
 use bulkhead_launcher::twin;
 use bulkhead_proto::TaskId;

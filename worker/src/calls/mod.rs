@@ -1,5 +1,5 @@
-//! Calls of tasks and to tasks: each task of this node that calls others has a listener in its own network, to which the kernel brings its
-//! calls.
+//! Carries calls from and to tasks. Each task that calls others has a listener in its own network, and the
+//! kernel redirects the task's connections to that listener.
 //!
 //! Who calls is known by whose listener it is, never by an address. The called service names those that may call it; this node judges for
 //! its callers, and the called task's node once more. Between nodes both tasks prove themselves with certificates of their own. What comes in

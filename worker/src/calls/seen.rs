@@ -1,4 +1,5 @@
-//! What passed through this node, and what was refused: who called whom, how often and for how long. Counts begin with the proxy.
+//! Statistics of the calls that this node carried or refused since the proxy started: who called whom, how
+//! often and for how long.
 
 use super::table::Party;
 use crate::lock;

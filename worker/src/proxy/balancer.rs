@@ -1,4 +1,5 @@
-//! Which replica takes the next connection: the one with the fewest open; among equals one on this node, and those in turn.
+//! Chooses the replica for the next connection: the replica with the fewest open connections. In a tie,
+//! replicas on this node are preferred and take turns.
 
 use bulkhead_proto::TaskId;
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! The byte budget of a node's log streams together: logs must not crowd out signs of life and assignments.
+//! Limits the bytes that all log streams of a node send together, so that logs cannot delay heartbeats and
+//! assignments.
 
 use crate::lock;
 use std::sync::Mutex;

@@ -1,4 +1,5 @@
-//! Programs that a manager asked to run beside tasks: each has a stream of its own that this worker opens, and ends with it.
+//! Serves a manager's requests to run programs in tasks. The worker opens a separate stream for each program,
+//! and the program ends when its stream does.
 
 use crate::exec::{self, Input, Program, said};
 use crate::runtime::Runtime;

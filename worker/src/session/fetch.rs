@@ -1,4 +1,4 @@
-//! Blobs from the manager that the session is with.
+//! Downloads blobs from the manager of the current session.
 
 use super::Connected;
 use crate::agent::{Fetch, Layer};

@@ -1,4 +1,5 @@
-//! Log requests that came down the session: each is answered on a stream of its own that this worker opens, and ends when the manager ends that.
+//! Serves a manager's requests for logs. The worker answers each request on a separate stream, until the
+//! manager closes that stream.
 
 use super::budget::Budget;
 use crate::carrier::Counts;

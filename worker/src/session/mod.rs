@@ -1,4 +1,5 @@
-//! The worker's one stream with a manager: signs of life and reports up, assignments and requests down.
+//! The worker's session with a manager: one stream, on which it sends heartbeats and reports, and receives
+//! assignments and requests.
 //!
 //! It decides only whom to speak with and when to give a manager up; what assignments mean is the agent's. A session
 //! ends with the first thing that does not fit, and the next one begins with the complete state, so a lost message

@@ -1,4 +1,4 @@
-//! Giving up privileges for ever.
+//! Drops capabilities permanently.
 
 use super::user::Identity;
 use rustix::io::Errno;

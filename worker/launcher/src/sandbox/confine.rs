@@ -1,4 +1,5 @@
-//! From a copy of the supervisor to the image's program: the order in which privileges shrink.
+//! Drops privileges step by step, in the process that is forked from the supervisor and then executes the
+//! image's program.
 //!
 //! Everything here runs in the task's first process, already in its namespaces. Each step needs
 //! what a later one takes away; what fails is told to the supervisor, and nothing runs.

@@ -1,4 +1,4 @@
-//! A second opinion on files, from another part of the kernel than the mounts.
+//! Restricts a task's file access with Landlock, as a second barrier that does not depend on the mounts.
 //!
 //! Read and execute everywhere, write only where the task has writable memory; signals and
 //! abstract sockets stay inside. A kernel without (all of) it gives what it has: the mounts hold alone.

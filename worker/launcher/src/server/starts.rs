@@ -1,4 +1,5 @@
-//! Starting tasks: checked, held until the layers are verified, written down, handed to a supervisor.
+//! Starts tasks: checks the request, waits until the layers are verified, records the task, and hands it to a
+//! supervisor.
 
 use super::*;
 

@@ -1,4 +1,5 @@
-//! The supervisor's loop: streams into the log, requests answered, the end recorded.
+//! The supervisor's loop: it copies the task's output into the log, answers requests, and records how the
+//! task ended.
 
 use super::protocol::FromSupervisor;
 use super::{Supervisor, count};

@@ -1,4 +1,4 @@
-//! Work on layers, in a process that can touch nothing else.
+//! Unpacks, verifies and removes layers, in a confined process that can reach nothing else.
 //!
 //! Archives come from strangers. The process that reads them is in a user namespace mapped to the image
 //! range, with the layer's folder as its whole file system, no network, three capabilities over

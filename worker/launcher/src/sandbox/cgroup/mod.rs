@@ -1,4 +1,5 @@
-//! Control groups, version 1 and 2: limits, and the backstop that kills.
+//! Control groups, version 1 and 2. They limit a task's resources, and are the last resort for killing its
+//! processes.
 //!
 //! A task's groups are below the launcher's own, so that whoever confines the launcher confines
 //! its tasks, and carry the data folder's name, so that launchers side by side do not meet.
