@@ -41,7 +41,7 @@ pub(super) enum Does {
     Harms(Harm),
     /// Its disk is full.
     FillsDisk,
-    /// Its wall clock is wrong by so many seconds, which may depend on whether it is a manager, and on how often it was looked at.
+    /// Its wall clock is wrong by so many seconds, which may depend on whether it is a manager, and on a counter that rises through the whole run.
     SetsClock(fn(bool, u64) -> i32),
     /// It can open no more files and connections.
     TakesDescriptors,
