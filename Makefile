@@ -32,6 +32,8 @@ setup:
 # Test programs share what they compile with the debug build. `cargo test` rather than an extra runner: a fresh
 # toolchain has nothing else. Programs and tests are built in one go: by themselves, programs have fewer features of their packages, and all would be
 # compiled twice. Two tests run at once for each processor: those of clusters wait more than half of the time.
+# Nothing is kept for incremental builds, which only slows a build of everything.
+test: export CARGO_INCREMENTAL ?= 0
 test: setup
 	@bash scripts/setup.sh networks
 	cargo build --locked --workspace --bins --tests --examples

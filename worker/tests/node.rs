@@ -34,13 +34,12 @@ fn is_root() -> bool {
     root
 }
 
-/// A program of the workspace, built like this one: alone it would have fewer features, and all below it be compiled again.
+/// A program of another crate of the workspace, which `make test` builds before the tests run.
 fn program(name: &str) -> PathBuf {
-    let built = Command::new(env!("CARGO"))
-        .args(["build", "--quiet", "--workspace", "--bin", name])
-        .status();
-    assert!(built.unwrap().success(), "{name} builds");
-    Path::new(env!("CARGO_BIN_EXE_bulkhead-worker")).with_file_name(name)
+    let path = Path::new(env!("CARGO_BIN_EXE_bulkhead-worker")).with_file_name(name);
+    let hint = "run: cargo build --workspace --bins";
+    assert!(path.exists(), "{name} is not built; {hint}");
+    path
 }
 
 /// A launcher with its worker. Dropping it ends both, and whatever a failed test has left running.
