@@ -29,15 +29,9 @@ all: setup
 setup:
 	@bash scripts/setup.sh
 
-# Test programs share what they compile with the debug build. `cargo test` rather than an extra runner: a fresh
-# toolchain has nothing else. Programs and tests are built in one go: by themselves, programs have fewer features of their packages, and all would be
-# compiled twice. Two tests run at once for each processor: those of clusters wait more than half of the time.
-# Nothing is kept for incremental builds, which only slows a build of everything.
-test: export CARGO_INCREMENTAL ?= 0
 test: setup
 	@bash scripts/setup.sh networks
-	cargo build --locked --workspace --bins --tests --examples
-	RUST_TEST_THREADS=$${RUST_TEST_THREADS:-$$((2 * $$(nproc)))} cargo test --locked --workspace --no-fail-fast
+	bash scripts/test.sh
 
 # The speed of a real cluster, beside Debian's etcd. ONLY=write,kill measures some parts, QUICK=1 does it with few
 # repetitions, FORMAT=json prints JSON, which is kept in any case; FOLDER is on the disk to measure.

@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 /// Far longer than anything takes: programs are debug builds, and machines that test are busy.
 pub const PATIENCE: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(50);
+/// The pause between two questions grows with the time that has gone by: most of them start a program, which takes processor time.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
+const LONGEST_PAUSE: Duration = Duration::from_millis(250);
 
 /// Asks until there is an answer, and fails with the last reason when [`PATIENCE`] is over.
 pub fn eventually<T>(what: &str, ask: impl FnMut() -> Result<T, String>) -> T {
@@ -13,16 +15,16 @@ pub fn eventually<T>(what: &str, ask: impl FnMut() -> Result<T, String>) -> T {
 
 /// As [`eventually`], with a time of its own.
 pub fn within<T>(patience: Duration, what: &str, mut ask: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + patience;
+    let begun = Instant::now();
     loop {
         match ask() {
             Ok(found) => return found,
             Err(reason) => assert!(
-                Instant::now() < deadline,
+                begun.elapsed() < patience,
                 "{what}: not within {} s: {reason}",
                 patience.as_secs()
             ),
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep((begun.elapsed() / 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE));
     }
 }

@@ -4,6 +4,8 @@
 //! acknowledged, none after the last one that was asked for.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use futures::executor::block_on;
 use proptest::prelude::*;
@@ -313,24 +315,32 @@ fn live(life: &[Step], changes: u64, fault: Fault) -> (Run, bool) {
 
 #[test]
 fn every_crash_at_every_point_of_a_life_loses_nothing_acknowledged() {
-    let (mut points, mut states) = (0, 0);
-    loop {
-        let (mut run, cut) = live_until(points, Fault::WriteError);
-        run.store = None;
-        let mut choices = crate::file_system::tests::EveryChoice::default();
+    // This is the longest test of the crate, so two threads share it. Each takes the next point that nobody has.
+    let (next, points, states) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
+    let try_points = || {
         loop {
-            let fs = run.fs.fork();
-            run.crash(&fs, &mut |below| choices.pick(below));
-            states += 1;
-            if !choices.advance() {
+            let (mut run, cut) = live_until(next.fetch_add(1, Relaxed), Fault::WriteError);
+            run.store = None;
+            let mut choices = crate::file_system::tests::EveryChoice::default();
+            loop {
+                let fs = run.fs.fork();
+                run.crash(&fs, &mut |below| choices.pick(below));
+                states.fetch_add(1, Relaxed);
+                if !choices.advance() {
+                    break;
+                }
+            }
+            points.fetch_add(1, Relaxed);
+            if !cut {
                 break;
             }
         }
-        points += 1;
-        if !cut {
-            break;
-        }
-    }
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(try_points);
+        try_points();
+    });
+    let (points, states) = (points.into_inner(), states.into_inner());
     assert!(points > 60 && states > 5000, "{points} points, {states} states");
 }
 
