@@ -47,7 +47,7 @@ trap cleanup EXIT
 own="a user, a control group and an address"
 [ "$(id -u)" = 0 ] || own="a namespace for tasks, and an address"
 say "Three managers and two workers: each has $own of its own"
-run bulkhead dev up --managers 3 --workers 2 --subnet "$subnet"
+run bulkhead dev up --managers 3 --workers 2 --fast-failover --subnet "$subnet"
 run bulkhead cluster status
 run bulkhead node ls
 

@@ -16,12 +16,14 @@ use std::time::Duration;
 
 use bulkhead_identity::Key;
 use bulkhead_proto::limits;
+use bulkhead_proto::timeouts::{ELECTION_TIMEOUTS, NODE_TIMEOUTS, Timeouts, as_millis};
 use bulkhead_proto::wire::{
     EnrolResponse, InitRequest, InitResponse, LeaveRequest, LeaveResponse, Phase, Role,
 };
 use clap::{Args, Subcommand};
 
 use crate::app::App;
+use crate::command::duration_in;
 use crate::connection::{Connection, READ_LOG, answer};
 use crate::health;
 use crate::output::text;
@@ -97,12 +99,25 @@ struct Addresses {
     advertise: Option<String>,
 }
 
+/// The timeouts of failure detection.
+#[derive(Debug, Default, Clone, Copy, Args)]
+pub(crate) struct TimeoutFlags {
+    /// Time without a heartbeat from the leader after which the managers elect a new one: 450ms to 10s [initially 3s]
+    #[arg(long, value_name = "DURATION", value_parser = duration_in(ELECTION_TIMEOUTS))]
+    pub(crate) election_timeout: Option<Duration>,
+    /// Time without a heartbeat after which a worker is down and its tasks are replaced: 2500ms to 10m [initially 15s]
+    #[arg(long, value_name = "DURATION", value_parser = duration_in(NODE_TIMEOUTS))]
+    pub(crate) node_timeout: Option<Duration>,
+}
+
 /// Flags of `cluster init`.
 #[derive(Debug, Default, Args)]
 pub(crate) struct Init {
     #[command(flatten)]
     addresses: Addresses,
-    /// Allows faults to be injected: for testing, never for production
+    #[command(flatten)]
+    timeouts: TimeoutFlags,
+    /// Allows faults to be injected, and starts with the shortest timeouts: for testing, never for production
     #[arg(long)]
     lab: bool,
     /// Managers wait for an unlock key when they start again; it is printed after the node's id
@@ -150,11 +165,15 @@ pub(crate) async fn run(verb: ClusterVerb, app: &mut App<'_>) -> Result<(), Refu
 
 impl Init {
     /// For a trial on this machine.
-    pub(crate) fn local(address: String, name: String) -> Self {
+    pub(crate) fn local(address: String, name: String, timeouts: Timeouts) -> Self {
         let listen = Some(address);
         let advertise = None;
         Self {
             addresses: Addresses { listen, advertise },
+            timeouts: TimeoutFlags {
+                election_timeout: Some(timeouts.election),
+                node_timeout: Some(timeouts.node),
+            },
             lab: true,
             name: Some(name),
             ..Self::default()
@@ -210,6 +229,8 @@ pub(crate) async fn found(options: &Init, app: &mut App<'_>) -> Result<InitRespo
             advertise,
             lab: options.lab,
             autolock: options.autolock,
+            election_timeout_ms: options.timeouts.election_timeout.map_or(0, as_millis),
+            node_timeout_ms: options.timeouts.node_timeout.map_or(0, as_millis),
             operator_csr,
             operator_id: text::new_id().to_vec(),
             operator_name: operator_name(options.operator.as_deref(), app),

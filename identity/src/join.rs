@@ -14,6 +14,7 @@ use std::time::Duration;
 use bulkhead_proto::code::{Code, HINT_KEY};
 use bulkhead_proto::limits::CLOCK_SKEW;
 use bulkhead_proto::text::printable;
+use bulkhead_proto::timeouts::{self, ELECTION_TIMEOUTS};
 use bulkhead_proto::wire::enrolment_client::EnrolmentClient;
 use bulkhead_proto::wire::{
     EnrolRequest, EnrolResponse, JoinProgress, ManagerAddress, NodeDescription, StepState,
@@ -79,6 +80,8 @@ pub struct Enrolled {
     pub managers: Vec<ManagerAddress>,
     /// Managers, where autolock is on: what the key file is to be sealed with.
     pub lock: Option<UnlockKey>,
+    /// The cluster's election timeout.
+    pub election_timeout: Duration,
 }
 
 /// Why a join failed. `Display` says what happened and [`hint`](Self::hint) what to do next.
@@ -315,6 +318,7 @@ impl Joiner<'_> {
             epoch: answer.epoch,
             index: answer.index,
             managers: answer.managers,
+            election_timeout: timeouts::clamp(answer.election_timeout_ms, &ELECTION_TIMEOUTS),
             lock: UnlockKey::from_bytes(answer.unlock_generation, &answer.unlock_key),
         })
     }

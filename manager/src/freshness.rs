@@ -16,19 +16,17 @@ pub(crate) use keep::keep;
 
 use std::{collections::VecDeque, time::Duration};
 
-/// How long one answered question keeps a replica fresh. Doubling it doubles how long a removed key works on a manager
-/// that is cut off; halving it makes one lost answer in a row of three visible to callers.
-pub const FRESH_FOR: Duration = bulkhead_proto::limits::FRESHNESS;
-
 /// A gap in freshness is looked back at for so long: an election takes less.
 const LOOK_BACK: Duration = Duration::from_secs(5);
 
-/// Answers waiting to be applied. Questions go out each 150 ms, so no more than four can still count; the rest is slack.
+/// Answers waiting to be applied. A window has time for three and a third requests, so no more than four can still count; the rest is slack.
 const WAITING_MAX: usize = 8;
 
 /// What this replica knows about its own age. Times are readings of one monotonic clock.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Freshness {
+    /// How long one read index keeps the replica fresh.
+    window: Duration,
     applied: u64,
     confirmed_sent_at: Option<Duration>,
     waiting: VecDeque<Answer>,
@@ -43,6 +41,17 @@ struct Answer {
 }
 
 impl Freshness {
+    /// Creates the state of a stale replica that each read index keeps fresh for `window`.
+    pub fn new(window: Duration) -> Self {
+        Self {
+            window,
+            applied: 0,
+            confirmed_sent_at: None,
+            waiting: VecDeque::new(),
+            gap: None,
+        }
+    }
+
     /// The leader answered the question sent at `sent_at` with this read index.
     pub fn answered(&mut self, sent_at: Duration, read_index: u64) {
         // Older answers stay: under steady writes the newest is never applied yet when the next one arrives.
@@ -61,7 +70,7 @@ impl Freshness {
 
     /// Until when the replica is fresh; nothing before the first confirmed answer.
     pub fn fresh_until(&self) -> Option<Duration> {
-        self.confirmed_sent_at.map(|sent_at| sent_at + FRESH_FOR)
+        self.confirmed_sent_at.map(|sent_at| sent_at + self.window)
     }
 
     /// Whether the replica may decide at `now`.
@@ -101,18 +110,20 @@ impl Freshness {
 mod tests {
     use super::*;
 
+    const FRESH_FOR: Duration = ms(500);
+
     const fn ms(millis: u64) -> Duration {
         Duration::from_millis(millis)
     }
 
     #[test]
     fn a_new_replica_is_stale() {
-        assert!(!Freshness::default().is_fresh(ms(0)));
+        assert!(!Freshness::new(FRESH_FOR).is_fresh(ms(0)));
     }
 
     #[test]
     fn an_answer_counts_from_its_question_and_ends_on_time() {
-        let mut freshness = Freshness::default();
+        let mut freshness = Freshness::new(FRESH_FOR);
         freshness.applied(7);
         freshness.answered(ms(100), 7);
         assert!(freshness.is_fresh(ms(599)));
@@ -121,7 +132,7 @@ mod tests {
 
     #[test]
     fn an_answer_counts_only_once_applied() {
-        let mut freshness = Freshness::default();
+        let mut freshness = Freshness::new(FRESH_FOR);
         freshness.answered(ms(100), 9);
         freshness.applied(8);
         assert!(!freshness.is_fresh(ms(200)));
@@ -131,7 +142,7 @@ mod tests {
 
     #[test]
     fn a_replica_that_lags_under_steady_writes_still_gets_fresh() {
-        let mut freshness = Freshness::default();
+        let mut freshness = Freshness::new(FRESH_FOR);
         freshness.answered(ms(100), 10);
         freshness.answered(ms(250), 20);
         freshness.applied(10);
@@ -140,7 +151,7 @@ mod tests {
 
     #[test]
     fn a_late_answer_to_an_old_question_takes_no_time_away() {
-        let mut freshness = Freshness::default();
+        let mut freshness = Freshness::new(FRESH_FOR);
         freshness.answered(ms(250), 0);
         freshness.answered(ms(100), 0);
         assert_eq!(freshness.fresh_until(), Some(ms(750)));
@@ -148,7 +159,7 @@ mod tests {
 
     #[test]
     fn a_silence_is_remembered_for_a_moment_after_it_was_over() {
-        let mut freshness = Freshness::default();
+        let mut freshness = Freshness::new(FRESH_FOR);
         assert_eq!(freshness.silence(ms(10)), Duration::MAX);
         freshness.answered(ms(100), 0);
         assert_eq!(
@@ -176,7 +187,7 @@ mod tests {
 
     #[test]
     fn unapplied_answers_are_bounded() {
-        let mut freshness = Freshness::default();
+        let mut freshness = Freshness::new(FRESH_FOR);
         for n in 0..1000 {
             freshness.answered(ms(n), 1);
         }

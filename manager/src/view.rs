@@ -2,10 +2,16 @@
 
 use bulkhead_proto::NodeId;
 use bulkhead_proto::port::HostPort;
+use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::{
     Kind, Node, PublishMode, PublishedPort, Role, Service, ServiceSpec, Task, Volume,
 };
 use bulkhead_raft::state::{Key, State, newest};
+
+/// Returns the cluster's timeouts for failure detection.
+pub fn timeouts(state: &State) -> Timeouts {
+    Timeouts::of(state.cluster())
+}
 
 /// All managers, by id.
 pub fn managers(state: &State) -> impl Iterator<Item = &Node> {

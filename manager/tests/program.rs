@@ -87,6 +87,8 @@ fn init(listen: &str) -> InitRequest {
         listen: listen.to_owned(),
         advertise: listen.to_owned(),
         name: "first".to_owned(),
+        election_timeout_ms: 450,
+        node_timeout_ms: 2_500,
         ..Default::default()
     }
 }

@@ -22,6 +22,7 @@ pub mod signal;
 pub mod spiffe;
 pub mod template;
 pub mod text;
+pub mod timeouts;
 pub mod wire;
 
 pub use code::{CODE_KEY, Code, Exit, HINT_KEY};

@@ -174,26 +174,10 @@ pub const TICKET_USES_MAX: u32 = 1_000;
 /// Nodes that wait for approval with one ticket, and rejected keys that it remembers. Each is about 1 KiB of the ticket.
 pub const TICKET_WAITING: usize = 64;
 
-/// A follower calls an election after a random time in this range, in milliseconds, once it is as long as the range's end that a
-/// leader gave a sign: before that it votes for nobody else. So an election begins 350 to 450 ms after the last sign, which
-/// is seven signs that did not come. Halving it takes a manager that stalls on its disk or processor for lost; doubling it
-/// doubles how long nobody leads after a crash.
-pub const ELECTION_MS: std::ops::Range<u64> = 125..225;
-/// A leader's sign of life. Halving it doubles idle traffic; doubling it leaves an election two lost packets away.
-pub const HEARTBEAT: Duration = Duration::from_millis(50);
-/// Every manager asks the leader for a read index this often.
-pub const FRESHNESS_PERIOD: Duration = Duration::from_millis(150);
-/// A replica is fresh this long after the question was sent.
-pub const FRESHNESS: Duration = Duration::from_millis(500);
 /// A stream closes this long after freshness ended.
 pub const STREAM_GRACE: Duration = Duration::from_secs(1);
-/// A worker without a sign of life for this long is down.
-pub const WORKER_LIVENESS: Duration = Duration::from_millis(2_500);
 /// A worker's sign of life on its stream.
 pub const WORKER_HEARTBEAT: Duration = Duration::from_millis(500);
-/// A session in which one end hears nothing of the other for this long is over: three beats, or three signs of life. More, and a
-/// worker would count as down before it is back at another manager; less, and one late beat would end a good session.
-pub const SESSION_SILENCE: Duration = Duration::from_millis(1_500);
 /// What losing a reporter or a new leader adds to the liveness of a worker.
 pub const LIVENESS_EXTENSION: Duration = Duration::from_secs(2);
 /// How long a worker may take to be back with a manager where none could serve it for a while. It tries each in turn and

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bulkhead_proto::limits;
+use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::Outcome;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -50,8 +51,6 @@ const SETTLE_POLL: Duration = Duration::from_millis(2);
 const PROPOSAL_WAIT: Duration = Duration::from_secs(10);
 /// A change of members that was not committed by then is left to the next call.
 const MEMBERSHIP_WAIT: Duration = Duration::from_secs(10);
-/// A leader that did not hear a quorum for this long does not say that it leads (in election timeouts).
-const LEASE_TIMEOUTS: u32 = 2;
 
 /// Why a proposal has no outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -224,7 +223,7 @@ impl Replica {
             view,
             leadership: leadership.subscribe(),
             has_room: AtomicBool::new(store.has_room()),
-            lease: Duration::from_millis(timing.election_ms.end) * LEASE_TIMEOUTS,
+            lease: timing.election_timeout(),
             proposals: Semaphore::new(PROPOSALS),
             watcher: Mutex::default(),
             keeper,
@@ -251,6 +250,16 @@ impl Replica {
     /// This replica's member id.
     pub fn member(&self) -> u64 {
         self.0.member
+    }
+
+    /// Returns the election timeout that this replica was started with.
+    pub fn election_timeout(&self) -> Duration {
+        self.0.lease
+    }
+
+    /// Returns how long a read index keeps this replica fresh.
+    pub fn freshness(&self) -> Duration {
+        Timeouts::freshness(self.election_timeout())
     }
 
     /// The newest applied state: a pointer copy that never changes.
@@ -358,7 +367,7 @@ impl Replica {
             return Ok(self.index());
         }
         let asked = self.0.raft.get_read_log_id(ReadPolicy::ReadIndex);
-        let answer = timeout(limits::FRESHNESS, asked).await;
+        let answer = timeout(self.freshness(), asked).await;
         match answer.map_err(|_| ReadError::NoQuorum)? {
             Ok((read, _)) if planted(Bug::ReadsTooOld) => Ok(read.index().saturating_sub(3)),
             Ok((read, _)) => Ok(read.index()),

@@ -134,6 +134,7 @@ impl Lab {
             .env("HOME", self.folder())
             .env("XDG_CONFIG_HOME", self.folder().join("config"))
             .env("BULKHEAD_DEV_DIR", self.dev())
+            .env("BULKHEAD_DEV_FAST_FAILOVER", "1")
             .env("BULKHEAD_DEV_SUBNET", self.network());
         command
     }

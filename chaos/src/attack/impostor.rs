@@ -95,6 +95,7 @@ impl Impostor {
     fn session(&self, up: Streaming<SessionUp>) -> BoxStream<'static, Result<SessionDown, Status>> {
         let index = u64::MAX / 2;
         let welcome = Welcome {
+            node_timeout_ms: 0,
             epoch: index,
             index,
             node_id: self.node.clone(),

@@ -10,6 +10,7 @@ use anyhow::Context as _;
 use bulkhead_identity::{Bundle, Certificate, Credentials, Identity, Key, local};
 use bulkhead_lab::client::{Control, Managers, Operator, new_id};
 use bulkhead_lab::{nodes, status};
+use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::push_blob_request::Message as Part;
 use bulkhead_proto::wire::{
@@ -17,7 +18,7 @@ use bulkhead_proto::wire::{
     CreateTicketRequest, EnrolResponse, GetClusterStatusRequest, InitRequest, IssueOperatorRequest, Kind,
     ListRequest, Listed, PushBlobRequest, RemoveRequest, Resources, SecretReference, ServiceSpec, Task,
 };
-use bulkhead_proto::{Digest, NodeId, TaskId, limits};
+use bulkhead_proto::{Digest, NodeId, TaskId};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -40,7 +41,8 @@ const MEMORY: u64 = 4 << 30;
 /// The operator who is revoked.
 const GUEST: &str = "guest";
 /// A manager that is cut off may take a revoked key for so long; a moment more for what is under way.
-const SHUT_OUT: Duration = limits::FRESHNESS.saturating_add(Duration::from_millis(100));
+const SHUT_OUT: Duration =
+    Timeouts::freshness(Timeouts::SHORTEST.election).saturating_add(Duration::from_millis(100));
 /// The cluster comes up within this time, while nothing goes wrong.
 const UP: Duration = Duration::from_secs(60);
 /// After so many vain questions in a row an operator asks to come back by its key.
@@ -138,6 +140,8 @@ async fn rise(course: &Course) -> anyhow::Result<(Operator, Operator)> {
         listen: format!("0.0.0.0:{PORT}"),
         advertise: course.addresses[0].clone(),
         lab: true,
+        election_timeout_ms: 0,
+        node_timeout_ms: 0,
         operator_csr: key.csr()?,
         operator_id: new_id()?,
         operator_name: "admin".into(),

@@ -80,7 +80,8 @@ pub(crate) struct Rotate {
 
 /// Flags of `cluster update`.
 #[derive(Debug, Args)]
-#[group(required = true, multiple = true)]
+#[command(group = clap::ArgGroup::new("settings").required(true).multiple(true)
+    .args(["cert_expiry", "autolock", "key_rotation", "election_timeout", "node_timeout"]))]
 pub(crate) struct Update {
     /// How long certificates of nodes are valid, from their next renewal on: 5m to 365d
     #[arg(long, value_name = "DURATION", value_parser = duration_in(limits::CERTIFICATE_VALIDITIES))]
@@ -91,6 +92,8 @@ pub(crate) struct Update {
     /// The age at which the key ring, which seals secrets and the root's key, is renewed: 1h to 3653d
     #[arg(long, value_name = "DURATION", value_parser = duration_in(limits::KEY_ROTATIONS))]
     key_rotation: Option<Duration>,
+    #[command(flatten)]
+    timeouts: super::TimeoutFlags,
 }
 
 fn switch(text: &str) -> Result<bool, String> {
@@ -107,6 +110,8 @@ pub(super) async fn update(update: Update, app: &mut App<'_>) -> Result<(), Refu
         node_certificate_validity_ms: update.cert_expiry.map_or(0, in_millis),
         autolock: update.autolock,
         key_rotation_ms: update.key_rotation.map_or(0, in_millis),
+        election_timeout_ms: update.timeouts.election_timeout.map_or(0, in_millis),
+        node_timeout_ms: update.timeouts.node_timeout.map_or(0, in_millis),
     };
     let mut connection = app.connect()?;
     let updated = connection.change("cluster", request, Control::update_cluster);

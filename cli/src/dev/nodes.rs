@@ -125,7 +125,7 @@ pub(super) async fn started(folder: &Folder, node: &Node) -> Result<(), Refusal>
         }
         Ok(())
     };
-    let patience = Duration::from_secs(20);
+    let patience = Duration::from_secs(120);
     let late = |_| Err("its program does not answer".to_owned());
     let answered = tokio::time::timeout(patience, answers).await.unwrap_or_else(late);
     answered.map_err(|why| {

@@ -7,6 +7,7 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::{JoinRequest, Role};
 use clap::Args;
 use futures::future::try_join_all;
@@ -24,7 +25,7 @@ use crate::refusal::{Code, Exit, Refusal};
 /// The context that is made where none is named.
 const CONTEXT: &str = "dev";
 /// All nodes are ready after seconds; a machine under load takes longer.
-const READY: Duration = Duration::from_secs(60);
+const READY: Duration = Duration::from_secs(180);
 /// More would not fit this machine, nor the last number of an address.
 const MOST_WORKERS: i64 = 100;
 
@@ -49,6 +50,9 @@ pub(super) struct Up {
     /// Where the workers send the logs of their tasks, in the form of bulkhead-worker's --send-logs
     #[arg(long, value_name = "PLACE")]
     send_logs: Option<String>,
+    /// Uses the shortest election and node timeouts, so that failover is quick; a slow machine then reports false failures
+    #[arg(long, env = "BULKHEAD_DEV_FAST_FAILOVER", value_parser = clap::builder::FalseyValueParser::new())]
+    fast_failover: bool,
     /// The loopback network of the nodes: three numbers
     #[arg(long, value_name = "NETWORK", env = "BULKHEAD_DEV_SUBNET", default_value = "127.77.0",
           value_parser = subnet)]
@@ -90,7 +94,12 @@ pub(super) async fn run(folder: &Folder, options: Up, app: &mut App<'_>) -> Resu
         std::fs::copy(file, folder.offers()).map_err(|e| unusable(file, &e))?;
     }
     let started = tokio::time::Instant::now();
-    make(folder, &cluster, app).await.inspect_err(|_| {
+    let timeouts = if options.fast_failover {
+        Timeouts::SHORTEST
+    } else {
+        Timeouts::DEFAULT
+    };
+    make(folder, &cluster, timeouts, app).await.inspect_err(|_| {
         app.say("the local cluster did not start completely; 'bulkhead dev logs NODE' may say more, 'bulkhead dev down' removes it");
     })?;
     app.say(&format!(
@@ -138,7 +147,12 @@ fn check_free(manager: &Node) -> Result<(), Refusal> {
     Err(Refusal::new(Code::DevFailed, address, error.to_string(), help))
 }
 
-async fn make(folder: &Folder, cluster: &Cluster, app: &mut App<'_>) -> Result<(), Refusal> {
+async fn make(
+    folder: &Folder,
+    cluster: &Cluster,
+    timeouts: Timeouts,
+    app: &mut App<'_>,
+) -> Result<(), Refusal> {
     let all = folder.group(cluster);
     all.create().map_err(|e| unusable(folder.path(), &e))?;
     for node in cluster.single() {
@@ -151,7 +165,7 @@ async fn make(folder: &Folder, cluster: &Cluster, app: &mut App<'_>) -> Result<(
         first.ok_or_else(|| Refusal::new(Code::Internal, "dev up", "no manager was planned", "report it"))?;
     app.global.socket = Some(folder.socket(first));
     app.global.context = Some(cluster.context.clone());
-    let init = Init::local(first.listen(), first.name.clone());
+    let init = Init::local(first.listen(), first.name.clone(), timeouts);
     found(&init, app).await?;
 
     let mut program = app.program()?;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::{
     Autolock, Cluster, ExternalSigner, GetUnlockKeyResponse, KeyRingEpoch, RotateRootRequest,
     UpdateClusterRequest,
@@ -58,6 +59,12 @@ pub(super) fn update(
             return Err(check::invalid("key_rotation_ms", why));
         }
         new.settings.get_or_insert_default().key_rotation_ms = rotation;
+    }
+    let current = Timeouts::of(Some(cluster));
+    let timeouts = current.updated(request.election_timeout_ms, request.node_timeout_ms);
+    let timeouts = timeouts.map_err(|error| check::invalid("timeout", &error.to_string()))?;
+    if timeouts != current {
+        timeouts.store(new.settings.get_or_insert_default());
     }
     match request.autolock {
         Some(true) if lock::generation(cluster) == 0 && lock::pending(cluster) == 0 => {

@@ -1,6 +1,7 @@
 //! The gRPC health service: a manager serves while its replica is fresh.
 
-use bulkhead_proto::limits;
+use std::time::Duration;
+
 use tokio_util::sync::CancellationToken;
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
@@ -8,6 +9,8 @@ use tonic_health::server::{HealthReporter, health_reporter};
 
 use crate::freshness::Fresh;
 use crate::looks::Looks;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(150);
 
 /// The services of a manager, and the program as a whole under the empty name.
 const SERVICES: [&str; 6] = [
@@ -26,7 +29,7 @@ pub(crate) fn health(
 ) -> (HealthServer<impl Health>, impl Future<Output = ()>) {
     let (reporter, service) = health_reporter();
     let follow = async move {
-        let mut looks = Looks::each(limits::FRESHNESS_PERIOD, &stop);
+        let mut looks = Looks::each(CHECK_INTERVAL, &stop);
         let mut said = None;
         while looks.next().await {
             let status = match fresh.is_fresh() {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bulkhead_proto::{NodeId, limits};
 
-/// A clock that was not heard of for so long does not count. Questions come each 150 ms.
+/// A clock that was not heard of for so long does not count. Requests arrive at least once a second.
 const HEARD: Duration = Duration::from_secs(2);
 /// A leader with a wrong clock hands over at most this often: where all others are gone or wrong too, leading must not
 /// circle. And no manager says more often than this that its clock is wrong.

@@ -4,8 +4,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bulkhead_identity::seam::Clock;
+use bulkhead_proto::Code;
 use bulkhead_proto::wire::{ReadIndexRequest, ReadIndexResponse};
-use bulkhead_proto::{Code, limits};
 use bulkhead_raft::Replica;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -17,9 +17,8 @@ use super::{Clocks, Freshness};
 use crate::peers::Peers;
 use crate::refusal;
 
-/// An answer that takes longer keeps nothing fresh: it counts from when the question was sent.
-const ANSWER_WAIT: Duration = super::FRESH_FOR;
-
+/// The requests also carry clock readings, which expire after two seconds.
+const MAX_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two questions while nobody leads.
 const ASK_AGAIN: Duration = Duration::from_millis(20);
 
@@ -37,7 +36,7 @@ impl Fresh {
     /// A replica that is stale until [`Fresh::follow`] heard from a leader.
     pub fn new(replica: Replica, clock: Arc<dyn Clock>) -> Self {
         Fresh {
-            state: Arc::default(),
+            state: Arc::new(Mutex::new(Freshness::new(replica.freshness()))),
             replica,
             clock,
             clocks: Arc::default(),
@@ -91,12 +90,12 @@ impl Fresh {
             self.replica.wait_applied(index).await;
             Some(())
         };
-        matches!(timeout(ANSWER_WAIT, asked).await, Ok(Some(())))
+        matches!(timeout(self.replica.freshness(), asked).await, Ok(Some(())))
     }
 
     /// As [`Fresh::catch_up`], and asks again where nobody leads for a moment: an election takes less than the wait.
     pub(crate) async fn see_latest(&self, peers: &Peers) -> bool {
-        let end = Instant::now() + ANSWER_WAIT;
+        let end = Instant::now() + self.replica.freshness();
         while !self.catch_up(peers).await {
             if Instant::now() + ASK_AGAIN >= end {
                 return false;
@@ -108,7 +107,7 @@ impl Fresh {
 
     /// Asks whoever leads, again and again, until stopped.
     pub(crate) async fn follow(self, peers: Peers, stop: CancellationToken) {
-        let mut ticks = interval(limits::FRESHNESS_PERIOD);
+        let mut ticks = interval(MAX_REQUEST_INTERVAL.min(self.replica.freshness() * 3 / 10));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         // Questions overlap: one slow answer must not hold up the next question.
         let mut questions = JoinSet::new();
@@ -128,7 +127,7 @@ impl Fresh {
 
     async fn ask(&self, peers: &Peers) {
         let sent_at = self.clock.monotonic();
-        let Ok(Some(answer)) = timeout(ANSWER_WAIT, self.read_index(peers)).await else {
+        let Ok(Some(answer)) = timeout(self.replica.freshness(), self.read_index(peers)).await else {
             return;
         };
         // It decides nothing until its clock is right: what is expired would be good here, or the other way round.

@@ -30,6 +30,7 @@ use crate::context::Context;
 use crate::orchestrator::liveness::{Liveness, Verdict};
 use crate::orchestrator::{self, Plan, Step};
 use crate::proposer::ProposeError;
+use crate::view;
 
 /// Workers are judged this often; it adds to the time until a lost one's tasks run elsewhere.
 const JUDGE_EVERY: Duration = Duration::from_millis(100);
@@ -87,16 +88,18 @@ impl Leader<'_> {
         // Streams end so long after a manager went stale: a longer silence means that no worker has a session.
         let served = context.fresh.silence() <= limits::STREAM_GRACE;
         let ready = ready_workers(&context.replica.state());
-        let mut liveness = Liveness::of_new_leader(ready, context.clock.monotonic(), served);
+        let timeout = view::timeouts(&context.replica.state()).node;
+        let mut liveness = Liveness::of_new_leader(ready, context.clock.monotonic(), served, timeout);
         let mut was_frozen = false;
         let mut judge = interval(JUDGE_EVERY);
         judge.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             judge.tick().await;
             let now = context.clock.monotonic();
-            context.signs.feed(&mut liveness, now);
-            let alive = context.signs.alive(now);
             let state = context.replica.state();
+            liveness.timeout = view::timeouts(&state).node;
+            context.signs.feed(&mut liveness, now);
+            let alive = context.signs.alive(now, liveness.timeout);
             liveness.retain(|node| {
                 // A manager that was a standby is judged by Raft.
                 let judged = state.node(node).filter(|it| it.role() != Role::Manager);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bulkhead_proto::{NodeId, limits};
+use bulkhead_proto::NodeId;
 
 use crate::orchestrator::liveness::Liveness;
 
@@ -51,12 +51,12 @@ impl Signs {
     }
 
     /// Workers that somebody heard within their time.
-    pub fn alive(&self, now: Duration) -> BTreeSet<NodeId> {
+    pub fn alive(&self, now: Duration, timeout: Duration) -> BTreeSet<NodeId> {
         let inner = self.inner();
         let reported = inner.reports.values().flat_map(|report| &report.heard);
         let recent = inner.own.iter().chain(reported);
         recent
-            .filter(|(_, heard)| **heard + limits::WORKER_LIVENESS > now)
+            .filter(|(_, heard)| **heard + timeout > now)
             .map(|(node, _)| *node)
             .collect()
     }
@@ -87,6 +87,8 @@ mod tests {
     use super::*;
     use crate::orchestrator::liveness::Verdict;
 
+    const TIMEOUT: Duration = Duration::from_millis(2_500);
+
     fn id(number: u8) -> NodeId {
         NodeId::from_bytes([number; 16])
     }
@@ -106,11 +108,11 @@ mod tests {
     #[test]
     fn own_signs_and_reports_count_alike() {
         let signs = Signs::default();
-        let mut liveness = Liveness::of_new_leader([], at(0), true);
+        let mut liveness = Liveness::of_new_leader([], at(0), true, TIMEOUT);
         signs.heard(id(1), at(0));
         signs.reported(7, [(id(2), Duration::from_millis(500))], at(500));
-        assert_eq!(signs.alive(at(2_499)), [id(1), id(2)].into());
-        assert_eq!(signs.alive(at(2_500)), [].into());
+        assert_eq!(signs.alive(at(2_499), TIMEOUT), [id(1), id(2)].into());
+        assert_eq!(signs.alive(at(2_500), TIMEOUT), [].into());
         assert_eq!(signs.ages(at(400)), [(id(1), Duration::from_millis(400))]);
         signs.feed(&mut liveness, at(500));
         signs.reported(7, [], at(1_400));
@@ -121,7 +123,7 @@ mod tests {
     #[test]
     fn the_workers_of_a_silent_reporter_get_time_once() {
         let signs = Signs::default();
-        let mut liveness = Liveness::of_new_leader([], at(0), true);
+        let mut liveness = Liveness::of_new_leader([], at(0), true, TIMEOUT);
         signs.reported(7, [(id(2), Duration::ZERO)], at(0));
         assert_eq!(down(&signs, &mut liveness, 999), []);
         assert_eq!(down(&signs, &mut liveness, 1_000), []); // extended to 3,000

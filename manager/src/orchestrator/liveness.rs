@@ -27,6 +27,8 @@ const FREEZE_ABOVE_PERCENT: usize = 20;
 /// What the leader knows of its workers' signs of life. Times are readings of its own monotonic clock.
 #[derive(Debug)]
 pub(crate) struct Liveness {
+    /// The cluster's node timeout. A change applies to each worker from its next heartbeat on.
+    pub(crate) timeout: Duration,
     deadlines: BTreeMap<NodeId, Duration>,
     /// Workers that this leader has not heard of yet.
     awaited: BTreeSet<NodeId>,
@@ -53,14 +55,20 @@ pub(crate) enum Verdict {
 impl Liveness {
     /// The state of a leader that was just elected. `live` are the workers that the record does not call down. Where the
     /// cluster served nobody before, they lost their sessions with every manager and need time to find one again.
-    pub(crate) fn of_new_leader(live: impl IntoIterator<Item = NodeId>, now: Duration, served: bool) -> Self {
-        let known_by = now + limits::WORKER_LIVENESS + limits::LIVENESS_EXTENSION;
+    pub(crate) fn of_new_leader(
+        live: impl IntoIterator<Item = NodeId>,
+        now: Duration,
+        served: bool,
+        timeout: Duration,
+    ) -> Self {
+        let known_by = now + timeout + limits::LIVENESS_EXTENSION;
         let deadline = match served {
             true => known_by,
-            false => now + limits::WORKER_RETURN,
+            false => known_by.max(now + limits::WORKER_RETURN),
         };
         let deadlines: BTreeMap<NodeId, Duration> = live.into_iter().map(|node| (node, deadline)).collect();
         Self {
+            timeout,
             awaited: deadlines.keys().copied().collect(),
             deadlines,
             known_by,
@@ -72,7 +80,7 @@ impl Liveness {
     /// An older sign never takes time away that a newer one or an extension gave.
     pub(crate) fn heard(&mut self, node: NodeId, age: Duration, now: Duration) {
         // An age beyond our clock's own zero says nothing that "now, at the earliest" would not.
-        let deadline = (now + limits::WORKER_LIVENESS).saturating_sub(age);
+        let deadline = (now + self.timeout).saturating_sub(age);
         if deadline <= now {
             return;
         }
@@ -165,6 +173,7 @@ pub(crate) fn node_status(state: &State, alive: &BTreeSet<NodeId>, verdict: &Ver
 mod tests {
     use super::*;
 
+    const TIMEOUT: Duration = Duration::from_millis(2_500);
     const START: Duration = Duration::from_secs(100);
 
     fn id(number: u8) -> NodeId {
@@ -177,7 +186,7 @@ mod tests {
 
     /// `count` workers that were all heard at the start, by a leader elected long before.
     fn heard(count: u8) -> Liveness {
-        let mut liveness = Liveness::of_new_leader([], Duration::ZERO, true);
+        let mut liveness = Liveness::of_new_leader([], Duration::ZERO, true, TIMEOUT);
         (0..count).for_each(|number| liveness.heard(id(number), Duration::ZERO, START));
         liveness
     }
@@ -218,6 +227,15 @@ mod tests {
     }
 
     #[test]
+    fn silent_worker_is_down_only_after_the_configured_timeout() {
+        let mut liveness = heard(1);
+        liveness.timeout = Duration::from_secs(15);
+        liveness.heard(id(0), Duration::ZERO, START);
+        check(&liveness, 14_999, &[]);
+        check(&liveness, 15_000, &[0]);
+    }
+
+    #[test]
     fn a_stale_report_does_not_bring_a_worker_back() {
         let mut liveness = heard(1);
         liveness.retain(|node| node != id(0));
@@ -229,7 +247,7 @@ mod tests {
 
     #[test]
     fn a_new_leader_waits_longer() {
-        let liveness = Liveness::of_new_leader([id(0)], START, true);
+        let liveness = Liveness::of_new_leader([id(0)], START, true, TIMEOUT);
         check(&liveness, 4_499, &[]);
         check(&liveness, 4_500, &[0]);
     }
@@ -237,7 +255,7 @@ mod tests {
     /// A worker that could not reach any manager for minutes tries each in turn, seconds apart.
     #[test]
     fn where_nobody_was_served_workers_have_time_to_find_a_manager_and_then_none_to_be_silent() {
-        let mut liveness = Liveness::of_new_leader([id(0), id(1)], START, false);
+        let mut liveness = Liveness::of_new_leader([id(0), id(1)], START, false, TIMEOUT);
         check(&liveness, 29_999, &[]);
         liveness.heard(id(0), Duration::ZERO, millis(3_000));
         check(&liveness, 5_499, &[]);

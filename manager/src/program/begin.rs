@@ -23,15 +23,15 @@ use tonic::{Status, Streaming};
 use super::machine::describe;
 use super::member::Member;
 use super::stage::{Entering, Stage};
-use super::{Program, voting};
+use super::{Program, election_timeout, voting};
 use crate::backup::{Backup, ReadError, Reader};
 use crate::ca::genesis::{FirstOperator, Founders, Wishes};
 use crate::ca::{self, refound, trust};
 use crate::refusal::{invalid, malformed};
-use crate::{lock, loss};
+use crate::{lock, loss, view};
 
 /// A single manager elects itself within one election timeout.
-const ELECTION: Duration = Duration::from_secs(10);
+const ELECTION: Duration = Duration::from_secs(20);
 
 /// This manager, with new keys, about to be the only voter of a cluster.
 pub(super) struct Beginning {
@@ -169,6 +169,7 @@ impl Beginning {
             standby: None,
         };
         let begun = async {
+            election_timeout::store(machine, view::timeouts(&state).election)?;
             machine.plant(&mut self.part, ring.node(), state).await?;
             keys.manager = Some(self.part);
             keys.save(&machine.keys())?;

@@ -15,9 +15,9 @@ use tonic::Status;
 
 use super::error::ProgramError;
 use super::local::place;
-use super::machine::describe;
+use super::machine::{describe, unusable};
 use super::stage::{Entering, Stage};
-use super::{Program, read_text, voting};
+use super::{Program, election_timeout, read_text, voting};
 use crate::refusal::{chain, malformed};
 
 /// A join without anybody at a terminal.
@@ -160,6 +160,8 @@ pub(super) async fn join_cluster(
 /// Writes the key file of the node that it is now.
 fn keep(program: &Program, enrolled: Enrolled, place: StandbyPart) -> Result<KeyFile, ProgramError> {
     let machine = &program.machine;
+    election_timeout::store(machine, enrolled.election_timeout)
+        .map_err(|error| unusable(&machine.data, error))?;
     let (manager, standby) = match enrolled.member {
         Some(member) => (Some(machine.new_part(member, enrolled.epoch, place)?), None),
         None => (None, Some(place)),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bulkhead_identity::recovery::RecoveryKey;
 use bulkhead_identity::store::{KeyFile, StandbyPart, StoreError};
 use bulkhead_identity::{ConnectInfo, Peer, UnlockKey, csr};
+use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::local_server::{self, LocalServer};
 use bulkhead_proto::wire::{self, JoinProgress, LocalStatus, Phase};
 use bulkhead_proto::{Code, NodeId, Role, limits};
@@ -87,8 +88,19 @@ impl local_server::Local for LocalService {
             [] => None,
             csr => Some(first_operator(csr, &request.operator_id, request.operator_name)?),
         };
-        let lab = request.lab;
-        let autolock = request.autolock;
+        let defaults = if request.lab {
+            Timeouts::SHORTEST
+        } else {
+            Timeouts::DEFAULT
+        };
+        let timeouts = defaults.updated(request.election_timeout_ms, request.node_timeout_ms);
+        let timeouts =
+            timeouts.map_err(|error| invalid(error.to_string(), "choose a timeout in that range"))?;
+        let wishes = Wishes {
+            lab: request.lab,
+            autolock: request.autolock,
+            timeouts: Some(timeouts),
+        };
         let failed = |error: anyhow::Error| {
             tracing::error!(error = format!("{error:#}"), "the cluster was not made");
             unmet(
@@ -99,7 +111,7 @@ impl local_server::Local for LocalService {
         };
         let entering = self.0.enter()?;
         let beginning = Beginning::new(&self.0, request.name, place, operator).map_err(failed)?;
-        let made = beginning.init(entering, Wishes { lab, autolock }, &actor).await;
+        let made = beginning.init(entering, wishes, &actor).await;
         made.map(Response::new).map_err(failed)
     }
 

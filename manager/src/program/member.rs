@@ -35,7 +35,7 @@ use super::error::ProgramError;
 use super::keep::Keep;
 use super::machine::{Machine, Started, place_of, unusable};
 use super::tasks::Tasks;
-use super::{BACKLOG, End, Program, local};
+use super::{BACKLOG, End, Program, election_timeout, local};
 use crate::authz::{AuthzLayer, KeyState};
 use crate::orchestrator::Step;
 use crate::peers::{Dialer, Peers};
@@ -253,7 +253,7 @@ async fn start_replica(
         let parts = Parts {
             store: store.clone(),
             network: Network::new(dialer.clone(), binding, witness.clone()),
-            timing: machine.timing.clone(),
+            timing: election_timeout::timing(machine),
             blocking: machine.blocking,
             witness: witness.clone(),
         };

@@ -6,6 +6,7 @@ mod ask;
 mod begin;
 pub(crate) mod common;
 mod demotion;
+mod election_timeout;
 mod error;
 mod join;
 mod keep;
@@ -197,6 +198,8 @@ enum End {
     Stop,
     Left,
     Demoted,
+    /// The replica starts again with a new election timeout.
+    Restart,
     Recover(recover::Order),
     /// Its store is older than what others remember of it.
     RolledBack(RolledBack),
@@ -257,6 +260,7 @@ impl Program {
         tasks.spawn("trust", upkeep::follow_trust(own()));
         tasks.spawn("resealing", upkeep::reseal_when_asked(own()));
         tasks.spawn("demotion", demotion::follow(own()));
+        tasks.spawn("election timeout", election_timeout::follow(self.clone(), own()));
         self.work.spawn(self.clone().look_after(own(), tasks, ends));
         Ok(member)
     }
@@ -279,6 +283,9 @@ impl Program {
         if let End::RolledBack(_) = end {
             let detail = "its store was put back from a copy: it asks to be taken back".to_owned();
             *self.stage_mut() = Stage::Entering(detail);
+        }
+        if let End::Restart = end {
+            *self.stage_mut() = Stage::Entering("applies a new election timeout".to_owned());
         }
         if !matches!(end, End::Left | End::Demoted) && member.leading().is_some() {
             member.replica.hand_over(None).await;
@@ -312,6 +319,7 @@ impl Program {
                 renamed.map_err(|error| unusable(&machine.data, error))?;
                 keys
             }
+            End::Restart => keys()?,
             End::Recover(order) => {
                 if let Err(error) = recover::rebuild(machine, &order, keys()?).await {
                     tracing::error!(

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bulkhead_proto::limits;
+use bulkhead_proto::timeouts::{Timeouts, as_millis};
 use openraft::errors::Fatal as RaftFatal;
 use openraft::{Config, SnapshotPolicy};
 
@@ -41,26 +42,44 @@ pub struct Timing {
 impl Default for Timing {
     fn default() -> Self {
         Self {
-            election_ms: limits::ELECTION_MS,
-            heartbeat: limits::HEARTBEAT,
+            election_ms: 0..0,
+            heartbeat: Duration::ZERO,
             snapshot_every: 5_000,
             snapshot_bytes: 64 << 20,
             keep: 10_000,
             snapshot_wait: Duration::from_secs(60),
             events: 4 * limits::CHANGES,
         }
+        .with_election_timeout(Timeouts::SHORTEST.election)
     }
 }
 
 impl Timing {
+    /// Returns this timing with elections that start at most `timeout` after the leader's last heartbeat.
+    ///
+    /// A follower first waits for the leader's lease, which equals the end of the election range, and then for a random
+    /// time in that range. An election therefore starts after seven to nine missed heartbeats.
+    #[must_use]
+    pub fn with_election_timeout(self, timeout: Duration) -> Self {
+        Self {
+            election_ms: as_millis(timeout * 5 / 18)..as_millis(timeout / 2),
+            heartbeat: timeout / 9,
+            ..self
+        }
+    }
+
+    /// Returns the longest time from the leader's last heartbeat to an election.
+    pub fn election_timeout(&self) -> Duration {
+        Duration::from_millis(self.election_ms.end) * 2
+    }
+
     pub(super) fn config(&self) -> Result<Config, StartError> {
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let config = Config {
             cluster_name: "bulkhead".to_owned(),
             election_timeout_min: self.election_ms.start,
             election_timeout_max: self.election_ms.end,
-            heartbeat_interval: millis(self.heartbeat),
-            install_snapshot_timeout: millis(self.snapshot_wait),
+            heartbeat_interval: as_millis(self.heartbeat),
+            install_snapshot_timeout: as_millis(self.snapshot_wait),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_every),
             max_in_snapshot_log_to_keep: self.keep,
             // Beyond this many entries a snapshot is sent instead: never less than what one snapshot can be behind.

@@ -37,5 +37,6 @@ mod rotation;
 mod rotations;
 mod stacks;
 mod tickets;
+mod timeouts;
 mod volumes;
 mod wire;

@@ -23,7 +23,8 @@ use bulkhead_identity::bundle::ROOTS;
 use bulkhead_identity::certificate::CERTIFICATE_BYTES;
 use bulkhead_identity::seam::Clock;
 use bulkhead_identity::{DialError, Identity, tls};
-use bulkhead_proto::limits::{self, SESSION_SILENCE};
+use bulkhead_proto::limits;
+use bulkhead_proto::timeouts::{self, NODE_TIMEOUTS, Timeouts};
 use bulkhead_proto::wire;
 use futures::TryFutureExt as _;
 use log_streams::LogStreams;
@@ -78,8 +79,8 @@ enum End {
     Late,
     #[error("the manager closed the stream")]
     Closed,
-    #[error("the manager was silent for {} ms", SESSION_SILENCE.as_millis())]
-    Silent,
+    #[error("the manager was silent for {} ms", .0.as_millis())]
+    Silent(Duration),
     #[error("the manager sent {0}, which is not expected")]
     Unfitting(&'static str),
     #[error(transparent)]
@@ -257,6 +258,7 @@ impl Session {
         let mut heartbeat = tokio::time::interval(pace.clamp(*HEARTBEATS.start(), *HEARTBEATS.end()));
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut heard = Instant::now();
+        let mut silence = session_timeout(welcome.node_timeout_ms);
         let mut clock_is_off = false; // it is said once a session
         // What the agent has no room for yet; the stream waits meanwhile.
         let mut pending = Some(Input::Welcome(seen(&welcome)));
@@ -289,7 +291,10 @@ impl Session {
                     heard = Instant::now();
                     let down = down.map_err(Box::new)?.ok_or(End::Closed)?;
                     match down.message {
-                        Some(Down::Beat(beat)) => clock_is_off = clock_is_off || self.is_clock_off(manager, beat.now),
+                        Some(Down::Beat(beat)) => {
+                            silence = session_timeout(beat.node_timeout_ms);
+                            clock_is_off = clock_is_off || self.is_clock_off(manager, beat.now);
+                        }
                         Some(Down::Assignments(update)) => pending = Some(Input::Assignments(Box::new(update))),
                         Some(Down::StatusAck(ack)) => pending = Some(Input::Acknowledged(ack.sequence)),
                         Some(Down::Managers(list)) => self.learn(list)?,
@@ -304,7 +309,7 @@ impl Session {
                         None => return Err(End::Unfitting("a message of a kind unknown here")),
                     }
                 }
-                () = sleep_until(heard + SESSION_SILENCE), if pending.is_none() => return Err(End::Silent),
+                () = sleep_until(heard + silence), if pending.is_none() => return Err(End::Silent(silence)),
             }
         }
     }
@@ -370,6 +375,11 @@ async fn next_output<'a>(
     let room = up.reserve().await.map_err(|_| End::Closed)?;
     let output = outputs.recv().await.ok_or(End::AgentEnded)?;
     Ok((room, output))
+}
+
+/// Returns how long a manager may be silent, from the node timeout that it sent.
+fn session_timeout(node_timeout_ms: u64) -> Duration {
+    Timeouts::session(timeouts::clamp(node_timeout_ms, &NODE_TIMEOUTS))
 }
 
 fn message(message: Up) -> wire::SessionUp {

@@ -72,6 +72,7 @@ impl Retry {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bulkhead_proto::timeouts::Timeouts;
 
     #[test]
     fn every_manager_has_its_turn() {
@@ -98,8 +99,8 @@ mod tests {
     #[test]
     fn a_node_is_back_before_it_counts_as_down_though_one_manager_is_cut_off() {
         let mut retry = Retry::new(1);
-        let took = bulkhead_proto::limits::SESSION_SILENCE + retry.wait(true, 3) + retry.open(3);
-        assert!(took < limits::WORKER_LIVENESS, "{took:?}");
+        let took = Timeouts::session(Timeouts::SHORTEST.node) + retry.wait(true, 3) + retry.open(3);
+        assert!(took < Timeouts::SHORTEST.node, "{took:?}");
         for _ in 0..3 {
             retry.wait(false, 3);
         }

@@ -135,6 +135,7 @@ impl Session {
 
     pub async fn welcome_as(&self, node: NodeId, epoch: u64, index: u64) {
         let welcome = wire::Welcome {
+            node_timeout_ms: 2_500,
             epoch,
             index,
             node_id: node.to_wire(),

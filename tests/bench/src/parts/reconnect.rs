@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bulkhead_lab::Lab;
 use bulkhead_lab::client::Control;
-use bulkhead_proto::limits::WORKER_LIVENESS;
+use bulkhead_proto::timeouts::Timeouts;
 use bulkhead_proto::wire::{
     Kind, NodeStatus, Role, WatchRequest, WatchResponse, event::Change, object::Object as Any,
 };
@@ -45,7 +45,7 @@ pub(super) async fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let times = timeout(LIMIT, try_join_all(back))
         .await
         .context("not all came back")??;
-    sleep(WORKER_LIVENESS * 2).await; // who was not heard in time is called down by then
+    sleep(Timeouts::SHORTEST.node * 2).await; // who was not heard in time is called down by then
     drop(all_back);
     let downs = downs.await??;
     let summary = Summary::of_times(&times).context("at least one")?;

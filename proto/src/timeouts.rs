@@ -1,0 +1,116 @@
+//! The timeouts of failure detection, which are cluster settings, and the intervals that follow from them.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use crate::wire::{Cluster, ClusterSettings};
+
+/// The allowed values of [`Timeouts::election`].
+pub const ELECTION_TIMEOUTS: RangeInclusive<Duration> = Timeouts::SHORTEST.election..=Duration::from_secs(10);
+/// The allowed values of [`Timeouts::node`].
+pub const NODE_TIMEOUTS: RangeInclusive<Duration> = Timeouts::SHORTEST.node..=Duration::from_secs(600);
+
+/// The two timeouts after which a cluster treats silence as a failure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Timeouts {
+    /// The longest time that a follower waits for a heartbeat of the leader before it starts an election.
+    pub election: Duration,
+    /// The time without a heartbeat after which a worker is marked down and its tasks are replaced.
+    pub node: Duration,
+}
+
+impl Timeouts {
+    /// The timeouts of a new cluster. They tolerate hosts that stall for seconds.
+    pub const DEFAULT: Self = Self {
+        election: Duration::from_secs(3),
+        node: Duration::from_secs(15),
+    };
+
+    /// The lower limits. Clusters for fault injection start with them, so that tests wait as little as possible.
+    pub const SHORTEST: Self = Self {
+        election: Duration::from_millis(450),
+        node: Duration::from_millis(2_500),
+    };
+
+    /// Returns the timeouts of a cluster. A value outside its allowed range is moved to the nearest limit.
+    pub fn of(cluster: Option<&Cluster>) -> Self {
+        let settings = cluster.and_then(|cluster| cluster.settings).unwrap_or_default();
+        Self {
+            election: clamp(settings.election_timeout_ms, &ELECTION_TIMEOUTS),
+            node: clamp(settings.node_timeout_ms, &NODE_TIMEOUTS),
+        }
+    }
+
+    /// Returns these timeouts with the values of a request, in milliseconds. Zero leaves a value unchanged.
+    ///
+    /// # Errors
+    /// [`TimeoutError`] if a value is outside its allowed range.
+    pub fn updated(self, election_ms: u64, node_ms: u64) -> Result<Self, TimeoutError> {
+        let choose = |name, millis, current, allowed: RangeInclusive<Duration>| match millis {
+            0 => Ok(current),
+            _ if allowed.contains(&Duration::from_millis(millis)) => Ok(Duration::from_millis(millis)),
+            _ => Err(TimeoutError { name, allowed }),
+        };
+        Ok(Self {
+            election: choose("election timeout", election_ms, self.election, ELECTION_TIMEOUTS)?,
+            node: choose("node timeout", node_ms, self.node, NODE_TIMEOUTS)?,
+        })
+    }
+
+    /// Writes these timeouts into the settings of a cluster.
+    pub fn store(self, settings: &mut ClusterSettings) {
+        settings.election_timeout_ms = as_millis(self.election);
+        settings.node_timeout_ms = as_millis(self.node);
+    }
+
+    /// Returns how long a read index keeps a replica fresh. A manager that is cut off accepts a revoked key for this long.
+    pub const fn freshness(election: Duration) -> Duration {
+        election.saturating_mul(10).checked_div(9).expect("9 is not zero")
+    }
+
+    /// Returns the silence after which either end closes a worker's session. The rest of the node timeout lets the worker
+    /// connect to another manager.
+    pub fn session(node: Duration) -> Duration {
+        node * 3 / 5
+    }
+}
+
+/// A timeout that is outside its allowed range.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("the {name} must be between {:?} and {:?}", allowed.start(), allowed.end())]
+pub struct TimeoutError {
+    name: &'static str,
+    allowed: RangeInclusive<Duration>,
+}
+
+/// Converts a timeout to the milliseconds that messages carry.
+pub fn as_millis(timeout: Duration) -> u64 {
+    u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Converts milliseconds from a message or a file to the nearest allowed timeout.
+pub fn clamp(millis: u64, allowed: &RangeInclusive<Duration>) -> Duration {
+    Duration::from_millis(millis).clamp(*allowed.start(), *allowed.end())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn update_changes_only_the_given_timeout() {
+        let updated = Timeouts::DEFAULT.updated(0, 60_000).expect("allowed");
+        assert_eq!(updated.election, Timeouts::DEFAULT.election);
+        assert_eq!(updated.node, Duration::from_secs(60));
+    }
+
+    #[test]
+    fn timeout_outside_its_range_is_rejected() {
+        for (election_ms, node_ms) in [(449, 0), (10_001, 0), (0, 2_499), (0, u64::MAX)] {
+            assert!(
+                Timeouts::DEFAULT.updated(election_ms, node_ms).is_err(),
+                "{election_ms} {node_ms}"
+            );
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! The election timeout and the node timeout are cluster settings.
+
+use std::time::Duration;
+
+use bulkhead_tests::{Lab, eventually, may_run};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+/// Longer than the shortest node timeout, and much shorter than the timeouts that the test sets.
+const STALL: Duration = Duration::from_secs(4);
+
+#[test]
+fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
+    if !may_run() {
+        return;
+    }
+    let lab = Lab::up(3, 1);
+    lab.ok("cluster update --election-timeout 10s --node-timeout 2m");
+    for manager in ["manager-1", "manager-2", "manager-3"] {
+        eventually("the manager restarts its replica", || {
+            let log = lab.log(manager);
+            let (_, after) = log
+                .split_once("to apply the election timeout")
+                .ok_or(log.clone())?;
+            after
+                .contains("a member of the cluster")
+                .then_some(())
+                .ok_or(log.clone())
+        });
+    }
+    lab.until_all_ready();
+    lab.secret("before", b"the cluster has a leader");
+    let status = lab.json("cluster status");
+    let worker = lab.json("node inspect worker-1")[0].clone();
+    let leader = status["leader"].as_str().expect("a leader");
+
+    let stalled = [
+        lab.pid(leader, "bulkhead-manager"),
+        lab.pid("worker-1", "bulkhead-worker"),
+    ];
+    for pid in stalled {
+        kill(Pid::from_raw(pid), Signal::SIGSTOP).expect("it runs");
+        std::thread::sleep(STALL);
+        kill(Pid::from_raw(pid), Signal::SIGCONT).expect("it runs");
+    }
+
+    lab.secret("after", b"the cluster has the same leader");
+    assert_eq!(lab.json("cluster status")["term"], status["term"]);
+    assert_eq!(
+        lab.json("node inspect worker-1")[0]["state_since"],
+        worker["state_since"]
+    );
+}
