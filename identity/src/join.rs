@@ -49,7 +49,7 @@ const WORDS: usize = 512;
 pub struct Enrolment {
     /// The ticket.
     pub ticket: Ticket,
-    /// Managers, `host:port`, tried in turn.
+    /// Managers, `host:port`, tried in turn. If the list is empty, the addresses in the token are used.
     pub addresses: Vec<String>,
     /// What this program is: a certificate of another role is of no use to it.
     pub role: Role,
@@ -147,11 +147,14 @@ impl JoinError {
 /// # Errors
 /// [`JoinError`] of the last address that was tried.
 pub async fn enrol(
-    request: Enrolment,
+    mut request: Enrolment,
     attempts: &Attempts,
     clock: &dyn Clock,
     steps: mpsc::Sender<JoinProgress>,
 ) -> Result<Enrolled, JoinError> {
+    if let Some(hints) = request.ticket.hints().filter(|_| request.addresses.is_empty()) {
+        request.addresses.clone_from(&hints.managers);
+    }
     if request.addresses.is_empty() || request.addresses.len() > ADDRESSES {
         let message = format!("a join takes 1 to {ADDRESSES} manager addresses");
         let hint = "give --join HOST:PORT of one or more managers";

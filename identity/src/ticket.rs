@@ -1,8 +1,12 @@
-//! Join tickets: `BULKHEAD-1-<digest of the root, base32>-<secret, base32>`.
+//! Join tokens: `BULKHEAD-1-<digest of the root>-<hints>-<secret>`, each part in base32. The hints are optional.
 //!
 //! The digest is SHA-256 of the root certificate's DER. A joiner fetches the root over a connection that it cannot verify
 //! yet, compares it with the digest, and only then, over a verified connection, says the secret: whoever answers in the
-//! cluster's stead never hears it. Role, lifetime and uses are the cluster's to know; a ticket does not say them.
+//! cluster's stead never hears it.
+//!
+//! The [`JoinHints`] are not authenticated. A forged address cannot present the root, and the managers check the role.
+
+mod hints;
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,6 +16,8 @@ use bulkhead_proto::limits::TICKET_BYTES;
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
+
+pub use self::hints::JoinHints;
 
 /// Bytes of a ticket's secret: 128 random bits, past guessing even without the limiter.
 pub const TICKET_SECRET_BYTES: usize = 16;
@@ -64,6 +70,7 @@ impl fmt::Debug for TicketSecret {
 pub struct Ticket {
     root_digest: [u8; 32],
     secret: TicketSecret,
+    hints: Option<JoinHints>,
 }
 
 impl Ticket {
@@ -72,7 +79,20 @@ impl Ticket {
         Self {
             root_digest: Sha256::digest(root_der).into(),
             secret,
+            hints: None,
         }
+    }
+
+    /// Adds the hints that let a machine join without further arguments.
+    #[must_use]
+    pub fn with_hints(self, hints: JoinHints) -> Self {
+        let hints = Some(hints);
+        Self { hints, ..self }
+    }
+
+    /// Returns the cluster, the role and the managers' addresses, if the token carries them.
+    pub fn hints(&self) -> Option<&JoinHints> {
+        self.hints.as_ref()
     }
 
     /// Whether this is the root that the ticket names. Ask before saying the secret.
@@ -92,7 +112,12 @@ impl Ticket {
     pub fn to_text(&self) -> Zeroizing<String> {
         let secret = Zeroizing::new(base32_lower().encode(self.secret.expose()));
         let digest = base32_lower().encode(&self.root_digest);
-        Zeroizing::new(format!("{PREFIX}-{VERSION}-{digest}-{}", secret.as_str()))
+        let hints = self
+            .hints
+            .as_ref()
+            .map(|hints| hints.encode() + "-")
+            .unwrap_or_default();
+        Zeroizing::new(format!("{PREFIX}-{VERSION}-{digest}-{hints}{}", secret.as_str()))
     }
 }
 
@@ -104,7 +129,7 @@ pub enum TicketError {
     Long,
     /// Not four parts, or another first word.
     #[error(
-        "a ticket reads {PREFIX}-{VERSION}-<root digest>-<secret>; copy it whole, from `bulkhead cluster ticket create`"
+        "a ticket reads {PREFIX}-{VERSION}-<root digest>-<addresses>-<secret>; copy it whole, from `bulkhead cluster ticket create`"
     )]
     Shape,
     /// A version that this program does not know.
@@ -113,6 +138,9 @@ pub enum TicketError {
     /// The digest does not decode.
     #[error("the ticket's root digest is mistyped: expected 52 characters of a-z and 2-7")]
     Digest,
+    /// The hints do not decode.
+    #[error("the addresses in the join token are corrupt; copy the whole token again")]
+    Hints,
     /// The secret does not decode.
     #[error("the ticket's secret is mistyped: expected 26 characters of a-z and 2-7")]
     Secret,
@@ -127,8 +155,10 @@ impl FromStr for Ticket {
             return Err(TicketError::Long);
         }
         let parts: Vec<&str> = text.trim().split('-').collect();
-        let [PREFIX, version, digest, secret] = parts[..] else {
-            return Err(TicketError::Shape);
+        let (version, digest, hints, secret) = match parts[..] {
+            [PREFIX, version, digest, secret] => (version, digest, None, secret),
+            [PREFIX, version, digest, hints, secret] => (version, digest, Some(hints), secret),
+            _ => return Err(TicketError::Shape),
         };
         if version != VERSION {
             return Err(TicketError::Version);
@@ -140,6 +170,9 @@ impl FromStr for Ticket {
         Ok(Self {
             root_digest: digest.try_into().map_err(|_| TicketError::Digest)?,
             secret,
+            hints: hints
+                .map(|hints| JoinHints::decode(hints).ok_or(TicketError::Hints))
+                .transpose()?,
         })
     }
 }
@@ -176,7 +209,8 @@ mod tests {
         check("", TicketError::Shape);
         check("SWMTKN-1-aaaa-bbbb", TicketError::Shape);
         check(&text[..text.len() - 27], TicketError::Shape);
-        check(&format!("{text}-{secret}"), TicketError::Shape);
+        check(&format!("{text}-{secret}"), TicketError::Hints);
+        check(&format!("{text}-{secret}-{secret}"), TicketError::Shape);
         check(&format!("BULKHEAD--{digest}-{secret}"), TicketError::Version);
         check(&format!("BULKHEAD-2-{digest}-{secret}"), TicketError::Version);
         check(
@@ -201,6 +235,20 @@ mod tests {
             TicketError::Secret,
         );
         check(&"x".repeat(1 << 20), TicketError::Long);
+    }
+
+    #[test]
+    fn token_with_many_long_addresses_stays_within_its_limit() {
+        let addresses = (0..40).map(|number| format!("{}{number}:7443", "m".repeat(200)));
+        let cluster = bulkhead_proto::ClusterId::from_bytes([7; 16]);
+        let hints = JoinHints::new(cluster, bulkhead_proto::Role::Manager, addresses);
+        let parsed: Ticket = ticket()
+            .with_hints(hints.clone())
+            .to_text()
+            .parse()
+            .expect("valid");
+        assert_eq!(parsed.hints(), Some(&hints));
+        assert_eq!(hints.managers.len(), 2);
     }
 
     #[test]

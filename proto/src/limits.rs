@@ -14,7 +14,7 @@ pub const CONFIG_BYTES: usize = 1_000 << 10;
 /// Bytes of a certificate request; a P-256 one has about 300.
 pub const CSR_BYTES: usize = 8 << 10;
 /// Bytes of a ticket's text.
-pub const TICKET_BYTES: usize = 256;
+pub const TICKET_BYTES: usize = 1_024;
 /// Bytes of an unlock key's text.
 pub const UNLOCK_KEY_TEXT_BYTES: usize = 128;
 /// Characters of an object's name: a DNS label (RFC 1035 §2.3.4).

@@ -25,8 +25,8 @@ pub(crate) struct Admission {
     /// The file with the ticket; '-' reads it from stdin. (--ticket TICKET works, with a warning: others can read it there)
     #[arg(long, value_name = "FILE")]
     pub(crate) ticket_file: PathBuf,
-    /// Managers of the cluster, HOST:PORT
-    #[arg(required = true, value_name = "ADDRESS", value_parser = super::advertise)]
+    /// Managers of the cluster, HOST:PORT [default: the addresses in the join token]
+    #[arg(value_name = "ADDRESS", value_parser = super::advertise)]
     pub(crate) addresses: Vec<String>,
 }
 
