@@ -6,6 +6,7 @@
 //!
 //! The [`JoinHints`] are not authenticated. A forged address cannot present the root, and the managers check the role.
 
+mod file;
 mod hints;
 
 use std::fmt;
@@ -17,6 +18,7 @@ use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
+pub use self::file::TokenFile;
 pub use self::hints::JoinHints;
 
 /// Bytes of a ticket's secret: 128 random bits, past guessing even without the limiter.

@@ -9,12 +9,11 @@ use crate::runtime::{Launcher, Runtime};
 use anyhow::{Context as _, anyhow};
 use bulkhead_identity::join::{self, Attempts, Enrolment};
 use bulkhead_identity::seam::{Clock, Entropy};
-use bulkhead_identity::ticket::Ticket;
+use bulkhead_identity::ticket::{Ticket, TokenFile};
 use bulkhead_launcher::message::{Event, Request, TaskSignal};
 use bulkhead_proto::refusal::refuse;
-use bulkhead_proto::{Code, Role, limits, wire};
-use std::io::{self, Read};
-use std::path::Path;
+use bulkhead_proto::{Code, Role, wire};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -270,12 +269,13 @@ impl Joiner<'_> {
     async fn join_by_itself(&self) -> anyhow::Result<Keep> {
         let config = &self.node.config;
         let mut wait = LOOK;
+        let mut token_file = TokenFile::default();
         loop {
             let request = match (self.attempts.pending(), &config.ticket_file) {
                 (Some(pending), _) => Some(pending),
                 (None, None) => return std::future::pending().await,
-                (None, Some(file)) => read_ticket(file).map(|ticket| wire::JoinRequest {
-                    ticket,
+                (None, Some(file)) => token_file.poll(file).map(|ticket| wire::JoinRequest {
+                    ticket: ticket.to_string(),
                     addresses: config.join.clone(),
                     ..Default::default()
                 }),
@@ -289,15 +289,4 @@ impl Joiner<'_> {
             tokio::time::sleep(wait).await;
         }
     }
-}
-
-/// The ticket, once the file is there and has a whole line in it.
-fn read_ticket(path: &Path) -> Option<String> {
-    let mut text = String::new();
-    let file = std::fs::File::open(path).ok()?;
-    file.take(limits::TICKET_BYTES as u64 + 2)
-        .read_to_string(&mut text)
-        .ok()?;
-    let ticket = text.trim();
-    (!ticket.is_empty()).then(|| ticket.to_owned())
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bulkhead_identity::join::{self, Enrolled, Enrolment};
 use bulkhead_identity::store::{KeyFile, StandbyPart};
-use bulkhead_identity::ticket::Ticket;
+use bulkhead_identity::ticket::{Ticket, TokenFile};
 use bulkhead_proto::wire::{JoinProgress, JoinRequest, StepState};
 use bulkhead_proto::{Code, NodeId, Role};
 use tokio::sync::mpsc;
@@ -17,7 +17,7 @@ use super::error::ProgramError;
 use super::local::place;
 use super::machine::{describe, unusable};
 use super::stage::{Entering, Stage};
-use super::{Program, election_timeout, read_text, voting};
+use super::{Program, election_timeout, voting};
 use crate::refusal::{chain, malformed};
 
 /// A join without anybody at a terminal.
@@ -37,10 +37,14 @@ pub(super) const STEPS: usize = 32;
 /// Goes on with a join that waited for approval when the program ended; then joins with the ticket in a file, as soon as
 /// it is there, and again until it worked.
 pub(super) async fn by_itself(program: Arc<Program>, join: Option<Join>) {
+    let mut token_file = TokenFile::default();
     loop {
         let request = match (program.attempts.pending(), &join) {
             (Some(pending), _) => Some(pending),
-            (None, Some(join)) => with_ticket(join),
+            (None, Some(join)) => token_file.poll(&join.ticket_file).map(|token| JoinRequest {
+                ticket: token.to_string(),
+                ..join.request.clone()
+            }),
             (None, None) => return,
         };
         if let Some(request) = request {
@@ -57,15 +61,6 @@ pub(super) async fn by_itself(program: Arc<Program>, join: Option<Join>) {
             return;
         }
     }
-}
-
-/// The request with the ticket of the file; nothing while that is not there, or is being written.
-fn with_ticket(join: &Join) -> Option<JoinRequest> {
-    let ticket = read_text(&join.ticket_file).ok()?;
-    (!ticket.trim().is_empty()).then(|| JoinRequest {
-        ticket: ticket.to_string(),
-        ..join.request.clone()
-    })
 }
 
 /// What this program asks for.
