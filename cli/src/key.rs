@@ -92,6 +92,7 @@ impl Context {
             Refusal::new(Code::BadTicket, "ticket", e.to_string(), "copy the whole ticket")
         })?;
         let enrolment = Enrolment {
+            require_name: false,
             ticket,
             addresses: addresses.clone(),
             role: Role::Operator,

@@ -1,5 +1,6 @@
 //! `node`: the machines of the cluster, managers and workers.
 
+mod machine;
 mod role;
 
 use std::collections::BTreeSet;
@@ -15,6 +16,7 @@ use bulkhead_proto::wire::{
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+pub(crate) use self::machine::Machine;
 use crate::app::App;
 use crate::connection::{Connection, Control, Patience, removal};
 use crate::field;
@@ -98,7 +100,7 @@ pub(crate) enum NodeVerb {
     Approve(Applicants),
     /// Rejects machines that wait for approval
     Reject(Applicants),
-    /// Removes nodes from the cluster for ever
+    /// Removes machines from the cluster permanently. A drained machine that is also a manager is demoted first
     #[command(visible_alias = "remove")]
     Rm {
         #[command(flatten)]
@@ -166,7 +168,7 @@ pub(crate) async fn run(verb: NodeVerb, app: &mut App<'_>) -> Result<(), Refusal
             let status = connection.status().await?;
             let mut found = Vec::new();
             for selector in &nodes {
-                let mut node = json(&connection.get(selector).await?, &status);
+                let mut node = Machine::get(&mut connection, selector).await?.json(&status);
                 if exposure {
                     let held = held_secrets(&mut connection, selector).await?;
                     node["exposure"] = held.iter().map(secret::exposed_json).collect();
@@ -260,7 +262,9 @@ async fn remove(app: &mut App<'_>, nodes: Vec<String>, force: bool, clean: bool)
     let mut connection = app.connect()?;
     for selector in nodes {
         let place = format!("node {selector}");
-        let node: Node = connection.get(&selector).await?;
+        let machine = Machine::get(&mut connection, &selector).await?;
+        let node = &machine.node;
+        let is_demoted = role::leave_quorum(app, &mut connection, &machine, force, clean).await?;
         let request = RemoveRequest {
             force,
             clean,
@@ -268,7 +272,7 @@ async fn remove(app: &mut App<'_>, nodes: Vec<String>, force: bool, clean: bool)
         };
         connection.remove(&place, request).await?;
         app.print_id(&node.id)?;
-        match (node.role() == Role::Manager, clean) {
+        match (is_demoted || machine.manager().role() == Role::Manager, clean) {
             (false, _) => {}
             (true, true) => app.say(
                 "nothing is renewed: whoever has its disk and its key file can still open every secret and the root's key",
@@ -365,7 +369,10 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), Refusal> {
     let nodes: Vec<Node> = connection.all().await?;
     let tickets: Vec<Ticket> = connection.all().await?;
     let now = text::now_ms();
-    let mut rows: Vec<Row> = nodes.iter().map(|node| row(app, node, &status)).collect();
+    let mut rows: Vec<Row> = Machine::group(&nodes)
+        .iter()
+        .map(|machine| row(app, machine, &status))
+        .collect();
     let waiting = tickets.iter().filter(|it| it.expires_at > now);
     let waiting = waiting.flat_map(|ticket| ticket.waiting.iter().map(move |who| (ticket, who)));
     rows.extend(waiting.clone().map(|(ticket, who)| waiting_row(app, ticket, who)));
@@ -391,18 +398,19 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn row(app: &App<'_>, node: &Node, status: &ClusterStatus) -> Row {
+fn row(app: &App<'_>, machine: &Machine, status: &ClusterStatus) -> Row {
+    let node = &machine.node;
     let id = text::id(&node.id);
-    let json = json(node, status);
+    let json = machine.json(status);
     let simulated = if is_simulated(node) { ", simulated" } else { "" };
     let version = node.description.as_ref().map(|it| it.program_version.clone());
     let cells = vec![
         app.id_cell(&id),
         node.name.clone(),
-        text::role(node.role()).into(),
-        format!("{}{simulated}", state(node)),
+        machine.roles().join(","),
+        format!("{}{simulated}", machine.state()),
         availability_word(node).into(),
-        node.address.clone(),
+        machine.manager().address.clone(),
         if json["leader"] == true { "leader" } else { "" }.into(),
         clock(node),
         text::from_now(issued_at(node)),

@@ -61,6 +61,8 @@ pub struct Enrolment {
     pub advertise: String,
     /// The wished name; empty for one of the cluster's choosing.
     pub name: String,
+    /// Whether the join fails if the name is taken. Otherwise the cluster chooses a similar name.
+    pub require_name: bool,
 }
 
 /// What a joiner got.
@@ -266,6 +268,7 @@ impl Joiner<'_> {
             advertise: self.request.advertise.clone(),
             request_id: self.attempt.request_id.to_wire(),
             name: self.request.name.clone(),
+            require_name: self.request.require_name,
             role: self.request.role.to_wire().into(),
         };
         let late = |_| Status::deadline_exceeded(format!("none within {} s", ENROL.as_secs()));

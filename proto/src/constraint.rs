@@ -188,8 +188,15 @@ impl Constraint {
                 said.into_iter().chain([node.name.clone()]).collect()
             }
             Attribute::Role => {
-                let role = crate::Role::from_wire(node.role());
-                role.iter().map(ToString::to_string).collect()
+                // As in Swarm, a machine that runs tasks is either a manager or a worker.
+                let role = match node.machine_role() {
+                    wire::Role::Standby => node.role(),
+                    role => role,
+                };
+                crate::Role::from_wire(role)
+                    .iter()
+                    .map(ToString::to_string)
+                    .collect()
             }
             Attribute::Label(key) => {
                 let labels = node.labels.iter().filter(|label| label.key == *key);

@@ -275,7 +275,7 @@ objects! {
         hides: hide_keys
     }
     Node "node" "node ls" {
-        name: |it| Some(&it.name),
+        name: |it| it.holds_name().then_some(&*it.name),
         refers: |_| Vec::new(), // it outlives the ticket that admitted it: that one's id is history
         hides: |_| {}
     }
@@ -379,6 +379,32 @@ impl wire::Listed {
     /// The object, if it is of this kind.
     pub fn of<T: Stored>(&self) -> Option<&T> {
         T::of(self.object.as_ref()?)
+    }
+}
+
+impl wire::Node {
+    /// Returns whether the machine's name resolves to this record. If a machine has two records, the worker's holds the
+    /// name, together with the labels, the availability and the tasks.
+    pub fn holds_name(&self) -> bool {
+        self.companion_id.is_empty() || self.role() == wire::Role::Worker
+    }
+
+    /// Returns the role of the whole machine: that of its manager daemon if it has one, otherwise this record's.
+    pub fn machine_role(&self) -> wire::Role {
+        match self.companion_role() {
+            role @ (wire::Role::Manager | wire::Role::Standby) => role,
+            wire::Role::Worker | wire::Role::Operator | wire::Role::Unspecified => self.role(),
+        }
+    }
+
+    /// Returns whether a second daemon with `role` can be added to this record's machine.
+    pub fn accepts_companion(&self, role: wire::Role) -> bool {
+        use wire::Role::{Manager, Standby, Worker};
+        let is_pair = matches!(
+            (self.role(), role),
+            (Worker, Manager | Standby) | (Manager | Standby, Worker)
+        );
+        is_pair && self.companion_id.is_empty() && self.quarantined_at == 0
     }
 }
 

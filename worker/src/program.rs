@@ -239,6 +239,7 @@ impl Joiner<'_> {
                     ticket,
                     addresses: request.addresses,
                     name: wished.or_else(|| config.name.clone()).unwrap_or_default(),
+                    require_name: request.require_name,
                     description: self.node.description.clone(),
                     listen: String::new(),
                     advertise: String::new(),

@@ -56,6 +56,7 @@ pub(super) async fn run(options: Join, app: &mut App<'_>) -> Result<(), Refusal>
         listen,
         advertise,
         name: options.name.unwrap_or_default(),
+        require_name: false,
     };
     let mut progress = app.progress();
     let node = follow(&program, request, |step, line| progress.set(step, line)).await?;

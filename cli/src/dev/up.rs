@@ -205,6 +205,7 @@ async fn join_node(
         advertise: listen.clone(),
         listen,
         name: node.name.clone(),
+        require_name: true,
     };
     let program = Connection::to_socket(&folder.socket(node));
     progress.borrow_mut().set(&node.name, "joins");

@@ -1,14 +1,19 @@
 //! `node promote` and `node demote`: from standby to manager and back, and what that means for secrets.
 
-use bulkhead_proto::Code;
-use bulkhead_proto::wire::{Node, NodeChange, NodeStatus, Role};
+use std::time::Duration;
 
-use super::{exposed_by_manager, tell};
+use bulkhead_proto::Code;
+use bulkhead_proto::wire::{Availability, Node, NodeChange, NodeStatus, Role, Volume};
+
+use super::{Machine, exposed_by_manager, tell};
 use crate::app::App;
 use crate::connection::Connection;
 use crate::output::text;
 use crate::refusal::Refusal;
 use crate::wait::{self, Waiting};
+
+/// How long `node rm` waits for a manager to leave the quorum.
+const DEMOTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Makes managers of standbys, one after the other: each changes the quorum.
 pub(super) async fn promote(app: &mut App<'_>, nodes: Vec<String>, waiting: Waiting) -> Result<(), Refusal> {
@@ -53,7 +58,7 @@ pub(super) async fn demote(
     waiting: Waiting,
 ) -> Result<(), Refusal> {
     let mut connection = app.connect()?;
-    let was: Node = connection.get(&node).await?;
+    let was = Machine::get(&mut connection, &node).await?.manager().clone();
     let id = tell(&mut connection, &node, NodeChange::Demote, (false, clean)).await?;
     app.print(&format!("{id}\n"))?;
     if was.role() != Role::Manager {
@@ -77,6 +82,69 @@ pub(super) async fn demote(
         false => exposed_by_manager(&mut connection, app).await?,
     }
     Ok(())
+}
+
+/// Demotes a reachable manager whose machine is about to be removed, and returns whether it did.
+///
+/// Unless `force` is set, the machine's worker must be drained. Otherwise the removal would fail after the demotion.
+pub(super) async fn leave_quorum(
+    app: &mut App<'_>,
+    connection: &mut Connection,
+    machine: &Machine,
+    force: bool,
+    clean: bool,
+) -> Result<bool, Refusal> {
+    let Some(manager) = machine
+        .companion
+        .as_ref()
+        .filter(|node| node.role() == Role::Manager)
+    else {
+        return Ok(false);
+    };
+    // With --force the machine may be hostile, so the cluster removes it without its cooperation.
+    if force || manager.status() != NodeStatus::Ready {
+        return Ok(false);
+    }
+    let name = &manager.name;
+    let volumes: Vec<Volume> = connection.all().await?;
+    let obstacle = if machine.node.availability() != Availability::Drain {
+        Some((
+            "it is not drained",
+            format!("run 'bulkhead node drain {name}' first"),
+        ))
+    } else if volumes.iter().any(|volume| volume.node_id == machine.node.id) {
+        let help = format!(
+            "remove its volumes, or run 'bulkhead node demote {name}' and repeat with --force to lose them"
+        );
+        Some(("it has the only copy of a volume", help))
+    } else {
+        None
+    };
+    if let Some((reason, help)) = obstacle {
+        return Err(Refusal::new(Code::InUse, format!("node {name}"), reason, help));
+    }
+    let id = tell(
+        connection,
+        &text::id(&manager.id),
+        NodeChange::Demote,
+        (false, clean),
+    )
+    .await?;
+    let demoted = tokio::time::timeout(DEMOTION_TIMEOUT, until(app, connection, &id, demotion_step)).await;
+    match demoted {
+        // The leader removes the record of a manager that does not cooperate.
+        Ok(Err(error)) if error.code() != Code::NotFound => Err(error),
+        Ok(_) => Ok(true),
+        Err(_) => {
+            let help = "the demotion continues; repeat the command when 'bulkhead node ls' shows a standby";
+            Err(Refusal::new(
+                Code::NotConverged,
+                format!("node {name}"),
+                "it is still a manager",
+                help,
+            ))
+        }
+    }
 }
 
 /// Shows the step that a node is at, until none is left.

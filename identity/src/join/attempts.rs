@@ -118,6 +118,7 @@ fn order(request: &Enrolment) -> JoinRequest {
         listen: request.listen.clone(),
         advertise: request.advertise.clone(),
         name: request.name.clone(),
+        require_name: request.require_name,
     }
 }
 

@@ -131,6 +131,7 @@ impl Manager {
 /// A worker's request.
 fn request(addresses: &[&str], ticket: Ticket) -> Enrolment {
     Enrolment {
+        require_name: false,
         ticket,
         addresses: addresses.iter().map(|&address| address.to_owned()).collect(),
         role: Role::Worker,

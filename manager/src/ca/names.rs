@@ -29,6 +29,11 @@ pub(crate) fn free(state: &State, wish: &str, role: Role) -> String {
         .expect("fewer nodes than numbers")
 }
 
+/// Returns whether a node has the name that `wish` is normalized to.
+pub(super) fn is_taken(state: &State, wish: &str) -> bool {
+    state.by_name(Kind::Node, &label(wish)).is_some()
+}
+
 /// A free name for a machine: the one that it wishes for, or else its host's.
 pub(super) fn wished(state: &State, wish: &str, machine: &NodeDescription, role: Role) -> String {
     free(

@@ -77,6 +77,7 @@ pub(super) fn enrolment(program: &Program, request: JoinRequest) -> Result<Enrol
         listen: place.listen,
         advertise: place.advertise,
         name: request.name,
+        require_name: request.require_name,
     })
 }
 

@@ -104,6 +104,7 @@ impl Condition {
 /// that wait. Most changes of a record are about its keys.
 pub(crate) fn is_alike(old: &wire::Node, new: &wire::Node) -> bool {
     (old.role, old.status, old.availability) == (new.role, new.status, new.availability)
+        && old.companion_role == new.companion_role
         && (&old.labels, &old.description) == (&new.labels, &new.description)
 }
 

@@ -47,6 +47,7 @@ impl Facts {
         // Without what every machine says of itself alone: more classes would be right, too, but of less use.
         let alike = wire::Node {
             role: node.role,
+            companion_role: node.companion_role,
             labels: node.labels.clone(),
             description: Some(wire::NodeDescription {
                 hostname: String::new(),

@@ -27,6 +27,7 @@ mod hosts;
 mod local_socket;
 mod lock;
 mod loss;
+mod machines;
 mod openssl;
 mod operations;
 mod plain_user;

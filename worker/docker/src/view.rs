@@ -111,11 +111,12 @@ pub fn info(status: &ClusterStatus, nodes: &[Value]) -> Value {
 /// A worker or manager.
 fn node(node: &Node, status: &ClusterStatus) -> Value {
     let about = node.description.clone().unwrap_or_default();
-    let member = status.members.iter().find(|it| it.node_id == node.id);
-    let reachability = match node.status() {
-        NodeStatus::Down => "unreachable",
-        _ => "reachable",
-    };
+    let member = status
+        .members
+        .iter()
+        .find(|member| [&node.id, &node.companion_id].contains(&&member.node_id));
+    let is_reachable = member.is_some_and(|member| member.reachable);
+    let reachability = if is_reachable { "reachable" } else { "unreachable" };
     let state = match node.status() {
         NodeStatus::Ready => "ready",
         NodeStatus::Down => "down",
@@ -130,7 +131,7 @@ fn node(node: &Node, status: &ClusterStatus) -> Value {
     };
     let mut seen = json!({
         "Spec": {
-            "Role": if node.role() == Role::Manager { "manager" } else { "worker" },
+            "Role": if node.machine_role() == Role::Manager { "manager" } else { "worker" },
             "Availability": availability,
             "Labels": labels(&node.labels, ""),
         },
@@ -332,7 +333,7 @@ pub fn object(listed: &Listed, status: &ClusterStatus, at: &impl Addresses) -> O
     Some(match listed.object.as_ref()?.object.as_ref()? {
         Any::Service(_) => service(listed, at),
         Any::Task(_) => task(listed, at),
-        Any::Node(it) => node(it, status),
+        Any::Node(it) if it.holds_name() => node(it, status),
         Any::Network(it) => network(it),
         // Clients know them by their names, which the older ones have no more.
         Any::Secret(it) if it.successor.is_empty() => secret(it),

@@ -86,6 +86,7 @@ impl Simulated {
         let end = Instant::now() + PATIENCE;
         let joined = loop {
             let enrolment = Enrolment {
+                require_name: false,
                 ticket: ticket.parse()?,
                 addresses: managers[..1].to_vec(),
                 role: Role::Worker,

@@ -347,3 +347,67 @@ fn what_a_node_says_of_itself_is_cut() {
     );
     assert!(!description.hostname.contains('\n'));
 }
+
+/// Admits a manager named "web", and then a worker with a token that was created for its machine.
+fn machine_with_two_roles() -> (State, NodeId, NodeId) {
+    let mut state = state();
+    let manager = admit(&mut state, request(2, WireRole::Manager, csr()));
+    let token = Ticket {
+        id: vec![7; 16],
+        role: WireRole::Worker.into(),
+        secret_hash: secret(7).hash().to_vec(),
+        expires_at: NOW + 1,
+        uses_left: 2,
+        for_node: "web".into(),
+        companion_id: manager.to_wire(),
+        ..Default::default()
+    };
+    commit(&mut state, vec![create(token)]);
+    let worker = admit(&mut state, request(7, WireRole::Worker, csr()));
+    (state, manager, worker)
+}
+
+#[test]
+fn second_role_shares_the_name_and_labels_of_its_machine() {
+    let (state, manager, worker) = machine_with_two_roles();
+    let named = state.named::<Node>("web").expect("the machine");
+    assert_eq!(named.id, worker.to_wire());
+    assert_eq!(named.machine_role(), WireRole::Manager);
+    assert_eq!(named.labels, state.node(manager).expect("listed").labels);
+    let third = decide(&state, request(7, WireRole::Worker, csr()));
+    assert_eq!(third, Err(Refusal::NameTaken("web".into())));
+}
+
+#[test]
+fn remaining_record_keeps_the_name_and_loses_the_other_role() {
+    let (state, manager, worker) = machine_with_two_roles();
+    for (removed, role) in [(manager, WireRole::Worker), (worker, WireRole::Manager)] {
+        let mut state = state.clone();
+        let change = delete(state.node(removed).expect("listed"));
+        commit(&mut state, vec![change]);
+        assert_eq!(
+            state.named::<Node>("web").expect("the machine").machine_role(),
+            role
+        );
+    }
+}
+
+#[test]
+fn worker_cannot_claim_the_machine_of_a_manager() {
+    let mut state = state();
+    admit(&mut state, request(2, WireRole::Manager, csr()));
+    let exact = EnrolRequest {
+        require_name: true,
+        ..request(1, WireRole::Worker, csr())
+    };
+    assert_eq!(decide(&state, exact), Err(Refusal::DuplicateName("web".into())));
+    let worker = admit(&mut state, request(1, WireRole::Worker, csr()));
+    let mut claim = state.node(worker).expect("listed").clone();
+    claim.set_companion_role(WireRole::Manager);
+    commit(&mut state, vec![replace(claim)]);
+    let record = state.node(worker).expect("listed");
+    assert_eq!(
+        (&*record.name, record.machine_role()),
+        ("web-2", WireRole::Worker)
+    );
+}

@@ -1,0 +1,55 @@
+//! A machine that is both a manager and a worker is one node.
+
+use bulkhead_tests::{Lab, Spawned, eventually, may_run, text};
+use serde_json::json;
+
+#[test]
+fn machine_with_two_roles_is_listed_labeled_demoted_and_removed_as_one() {
+    if !may_run() {
+        return;
+    }
+    let lab = Lab::up(2, 2);
+    let manager = Spawned::manager(&lab, "second-role");
+    let token = lab.ok("cluster ticket create --role manager --for-node worker-1 -q");
+    // The command names no manager: the addresses are in the token.
+    let socket = manager.socket();
+    let join = format!(
+        "cluster join --socket {} --ticket-file - --listen {}.201:7443",
+        socket.display(),
+        lab.network()
+    );
+    lab.feed(&join, token.as_bytes()).success();
+    let roles = || lab.json("node inspect worker-1")[0]["roles"].clone();
+    assert_eq!(roles(), json!(["manager", "worker"]));
+    assert_eq!(lab.list("node ls").len(), 4);
+
+    lab.ok("node update --label-add disk=ssd worker-1");
+    lab.pack("web:1");
+    lab.ok("service create --name web --replicas 2 --constraint node.role==manager --constraint node.labels.disk==ssd web:1");
+    lab.ok("service create --name other --replicas 2 --constraint node.role==worker web:1");
+    for (service, node) in [("web", "worker-1"), ("other", "worker-2")] {
+        let tasks = lab.until_running(service, 2);
+        assert!(tasks.iter().all(|task| text(task, "node") == node), "{tasks:?}");
+    }
+
+    lab.ok("node demote --clean worker-1");
+    assert_eq!(roles(), json!(["standby", "worker"]));
+    lab.until_running("web", 0);
+    lab.ok("node promote worker-1");
+    lab.until_running("web", 2);
+
+    eventually("the manager is reachable", || {
+        let node = lab.json("node inspect worker-1")[0].clone();
+        (node["manager"]["state"] == "ready")
+            .then_some(())
+            .ok_or(node.to_string())
+    });
+    lab.run("node rm -y --clean worker-1").refused(1, "BH-E0064");
+    lab.ok("node drain worker-1");
+    lab.ok("node rm -y --clean worker-1");
+    assert_eq!(lab.list("node ls").len(), 3);
+    assert_eq!(
+        lab.json("cluster status")["members"].as_array().map(Vec::len),
+        Some(2)
+    );
+}
