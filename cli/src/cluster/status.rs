@@ -1,85 +1,175 @@
 //! `cluster status`: shows the state of the cluster on one screen.
 
-use std::time::Duration;
-
 use bulkhead_identity::recovery::fingerprint;
-use bulkhead_proto::wire::{ClusterStatus, MemberStatus};
+use bulkhead_proto::wire::{ClusterStatus, MemberStatus, Node, NodeStatus, Role};
 use serde_json::{Value, json};
 
 use super::ca;
 use crate::app::App;
+use crate::node::Machine;
 use crate::output::{lines, table, text};
 use crate::refusal::Refusal;
 
+/// A node certificate is renewed before four fifths of its validity have passed. With less than this share left, it is overdue.
+const OVERDUE_CERTIFICATE_DIVISOR: u64 = 6;
+/// Nodes that are listed by name under "attention".
+const MAX_LISTED_NODES: usize = 10;
+
 pub(super) async fn run(app: &mut App<'_>) -> Result<(), Refusal> {
-    let status = app.connect()?.status().await?;
-    app.show(|| people(&status, text::now_ms()), || json(&status))
+    let mut connection = app.connect()?;
+    let status = connection.status().await?;
+    // A stale manager answers no other request.
+    let nodes: Vec<Node> = if status.stale {
+        Vec::new()
+    } else {
+        connection.all().await?
+    };
+    let machines = Machine::group(&nodes);
+    let now = text::now_ms();
+    app.show(
+        || people(&status, &machines, now),
+        || {
+            let mut json = json(&status);
+            json["nodes"] = json!((!status.stale).then_some(machines.len()));
+            json["nodes_ready"] = json!((!status.stale).then_some(count_ready(&machines)));
+            json["attention"] = attention(&status, &machines, now).into();
+            json
+        },
+    )
 }
 
-fn people(status: &ClusterStatus, now: i64) -> String {
-    let lab = status.lab.then_some(", a lab: faults may be injected");
+fn people(status: &ClusterStatus, machines: &[Machine], now: i64) -> String {
+    let lab = status.lab.then_some(" (fault injection is allowed)");
     let id = text::id(&status.cluster_id);
-    let mut out = vec![format!("cluster       {id}{}", lab.unwrap_or_default())];
+    let mut out = vec![format!("cluster    {id}{}", lab.unwrap_or_default())];
     if status.stale {
-        let why = "the manager that answers hears no leader, so what follows may be old; 'bulkhead health' at its --socket says why";
-        out.push(format!("STALE         {why}"));
+        out.push("managers   NO QUORUM: the responding manager has no contact with a majority; its data may be outdated".into());
+    } else {
+        out.push(format!("managers   {}", managers(status)));
+        out.push(format!(
+            "nodes      {} of {} ready",
+            count_ready(machines),
+            machines.len()
+        ));
     }
-    out.push(match status.members.iter().find(|m| m.leader) {
-        Some(leader) => format!("leader        {} ({})", leader.name, leader.address),
-        None => "leader        none known".to_owned(),
-    });
-    let voters = status.members.iter().filter(|m| m.voter).count();
+    out.push(format!(
+        "tasks      {} running, {} pending",
+        status.running_tasks, status.pending_tasks
+    ));
+    if status.unlock_generation != 0 {
+        out.push(format!("autolock   {}", autolock(status)));
+    }
+    let items = attention(status, machines, now);
+    if !items.is_empty() {
+        out.extend([String::new(), "Needs attention:".into()]);
+        out.extend(items.iter().map(|item| format!("  - {item}")));
+    }
+    let rows = status.members.iter().map(|member| row(member, status));
+    lines(&out) + "\n" + &table(&["MANAGER", "ADDRESS", "STATE"], rows)
+}
+
+fn managers(status: &ClusterStatus) -> String {
+    let reachable = status.members.iter().filter(|member| member.reachable).count();
     let margin = match status.can_lose {
         0 => "can lose none".to_owned(),
-        1 => "can lose 1 more manager".to_owned(),
-        more => format!("can lose {more} more managers"),
+        more => format!("can lose {more} more"),
     };
-    let managers = status.members.len();
-    out.push(format!("managers      {voters} of {managers} vote; {margin}"));
-    out.extend(advice(voters).map(|advice| format!("              {advice}")));
-    let term = status.term;
-    let index = status.index;
-    let applied = status.applied;
-    out.push(format!(
-        "term          {term}, commit {index}, applied here {applied}"
-    ));
-    let running = status.running_tasks;
-    let pending = status.pending_tasks;
-    out.push(format!("tasks         {running} running, {pending} pending"));
-    out.push(format!("certificates  {}", certificates(status, now)));
-    for signer in &status.signers {
-        out.push(format!("signer        {}", ca::said(signer, now)));
-    }
-    out.push(format!("key ring      {}", key_ring(status)));
-    out.push(format!("stores        {}", stores(status)));
-    out.push(match &status.recovery_key {
-        Some(key) => format!(
-            "backups       sealed to the recovery key {}",
-            fingerprint(&key.public)
-        ),
-        None => "backups       none can be made: 'bulkhead cluster recovery-key create' comes first".into(),
-    });
-    if status.epoch > 1 {
-        out.push(format!("epoch         {}", epoch(status, now)));
-    }
-    out.push(format!("autolock      {}", autolock(status)));
-    let rows = status.members.iter().map(|m| row(m, status));
-    lines(&out) + "\n" + &table(&["MEMBER", "NAME", "ADDRESS", "VOTES", "LOG", ""], rows)
+    format!("{reachable} of {} reachable; {margin}", status.members.len())
 }
 
-fn certificates(status: &ClusterStatus, now: i64) -> String {
-    let roots = status.roots.len();
-    let plural = if roots == 1 { "" } else { "s" };
-    let validity = text::rough(Duration::from_millis(status.node_certificate_validity_ms));
-    let end = text::distance(status.oldest_certificate_not_after, now);
-    format!("{roots} trusted root{plural}; valid for {validity}; the first to end ends {end}")
+fn count_ready(machines: &[Machine]) -> usize {
+    machines
+        .iter()
+        .filter(|machine| machine.state() == "ready")
+        .count()
+}
+
+/// Returns one sentence for each condition that an operator should know about or act on.
+fn attention(status: &ClusterStatus, machines: &[Machine], now: i64) -> Vec<String> {
+    let mut items = Vec::new();
+    if status.stale {
+        items.push(
+            "start the other managers, or restore the network between them; running tasks are not affected"
+                .into(),
+        );
+    }
+    for member in status
+        .members
+        .iter()
+        .filter(|member| !member.reachable && !status.stale)
+    {
+        items.push(format!(
+            "manager {} ({}) is unreachable",
+            member.name, member.address
+        ));
+    }
+    let records = machines.iter().flat_map(Machine::records);
+    let unready = records.filter(|node| node.role() != Role::Manager && node.status() != NodeStatus::Ready);
+    let unready: Vec<&Node> = unready.collect();
+    for node in unready.iter().take(MAX_LISTED_NODES) {
+        let reason = text::or(&node.status_reason, "it has not connected yet");
+        items.push(format!(
+            "{} {} is not ready: {reason}",
+            text::role(node.role()),
+            node.name
+        ));
+    }
+    if let more @ 1.. = unready.len().saturating_sub(MAX_LISTED_NODES) {
+        items.push(format!("{more} more nodes are not ready; see 'bulkhead node ls'"));
+    }
+    items.extend(advice(
+        status.members.iter().filter(|member| member.voter).count(),
+    ));
+    if status.pending_tasks > 0 {
+        items.push("some tasks have no node; 'bulkhead service explain SERVICE' shows why".into());
+    }
+    let expires = status.oldest_certificate_not_after;
+    let overdue = status.node_certificate_validity_ms / OVERDUE_CERTIFICATE_DIVISOR;
+    if expires != 0 && expires < now.saturating_add_unsigned(overdue) {
+        items.push(format!(
+            "a node certificate is close to its expiry ({}); see 'bulkhead node ls'",
+            text::distance(expires, now)
+        ));
+    }
+    if status.roots.len() > 1 {
+        items.push("a root CA rotation is in progress; see 'bulkhead cluster ca status'".into());
+    }
+    let failing = status.signers.iter().filter(|signer| signer.failing_since != 0);
+    items.extend(failing.map(|signer| format!("external signer {}", ca::said(signer, now))));
+    if status.key_ring_epochs > 1 {
+        items.push(format!("the key ring is being rotated: {}", key_ring(status)));
+    }
+    if status
+        .members
+        .iter()
+        .any(|member| member.resealed < status.reseal)
+    {
+        items.push(stores(status));
+    }
+    if status.unlock_generation == 0
+        && (status.unlock_pending != 0 || status.members.iter().any(|member| member.locked_with != 0))
+    {
+        items.push(format!("autolock is {}", autolock(status)));
+    }
+    if status.return_until > now {
+        items.push(format!("epoch {}", epoch(status, now)));
+    }
+    if status.recovery_key.is_none() {
+        items.push("backups need a recovery key: run 'bulkhead cluster recovery-key create'".into());
+    }
+    if machines.iter().any(|machine| {
+        machine
+            .companion
+            .as_ref()
+            .is_some_and(|node| node.role() == Role::Manager)
+    }) {
+        items.push("managers also run tasks, and root on a manager controls the cluster; 'bulkhead node drain' moves the tasks".into());
+    }
+    items
 }
 
 fn epoch(status: &ClusterStatus, now: i64) -> String {
     let epoch = format!("{}: this cluster was restored or recovered", status.epoch);
-    if status.return_until <= now {
-        return epoch;
-    }
     let end = text::distance(status.return_until, now);
     format!("{epoch}; a worker may come back with a key that is newer than the state: that ends {end}")
 }
@@ -87,10 +177,8 @@ fn epoch(status: &ClusterStatus, now: i64) -> String {
 fn key_ring(status: &ClusterStatus) -> String {
     let ring = &status.key_ring;
     let left = status.key_ring_left;
-    match status.key_ring_epochs {
-        0 | 1 => ring.clone(),
-        epochs => format!("{ring}; {epochs} epochs are kept, {left} values are still under an older one"),
-    }
+    let epochs = status.key_ring_epochs;
+    format!("{ring}; {epochs} epochs are kept, {left} values are still under an older one")
 }
 
 /// Which managers still have something on disk that was to go.
@@ -123,7 +211,7 @@ fn autolock(status: &ClusterStatus) -> String {
 
 /// The arithmetic of a number of managers that is a bad one.
 fn advice(voters: usize) -> Option<String> {
-    const HOW: &str = "'bulkhead node promote NAME' makes a manager of a standby";
+    const HOW: &str = "add a manager with 'bulkhead cluster join-token manager' or 'bulkhead node promote'";
     match voters {
         0 => None,
         1 => Some(format!(
@@ -142,21 +230,14 @@ fn advice(voters: usize) -> Option<String> {
 }
 
 fn row(member: &MemberStatus, status: &ClusterStatus) -> Vec<String> {
-    let is_here = member.node_id == status.node_id;
-    let here = if is_here { "answers" } else { "" };
-    let role = if member.leader { "leader" } else { "" };
-    let log = match member.matched {
-        0 => "-".to_owned(),
-        matched => matched.to_string(),
+    let state = match member {
+        MemberStatus { reachable: false, .. } if status.stale => "unknown",
+        MemberStatus { reachable: false, .. } => "unreachable",
+        MemberStatus { voter: false, .. } => "joining",
+        MemberStatus { leader: true, .. } if !status.stale => "leader",
+        MemberStatus { .. } => "reachable",
     };
-    vec![
-        member.member_id.to_string(),
-        member.name.clone(),
-        member.address.clone(),
-        if member.voter { "yes" } else { "not yet" }.into(),
-        log,
-        text::joined(&[role, here], ", "),
-    ]
+    vec![member.name.clone(), member.address.clone(), state.into()]
 }
 
 fn json(status: &ClusterStatus) -> Value {
@@ -181,6 +262,8 @@ fn json(status: &ClusterStatus) -> Value {
         "recovery_key": status.recovery_key.as_ref().map(|key| fingerprint(&key.public)),
         "return_until": text::time(status.return_until),
         "level": status.level,
+        "election_timeout_ms": status.election_timeout_ms,
+        "node_timeout_ms": status.node_timeout_ms,
         "roots": status.roots.iter()
             .map(|der| bulkhead_proto::Digest::of(der).to_string()).collect::<Vec<_>>(),
         "signers": ca::signers(&status.signers),
@@ -191,7 +274,7 @@ fn json(status: &ClusterStatus) -> Value {
         "node_id": text::id(&status.node_id),
         "members": status.members.iter().map(|m| json!({
             "member_id": m.member_id, "node_id": text::id(&m.node_id), "name": m.name, "address": m.address,
-            "voter": m.voter, "leader": m.leader, "matched": m.matched,
+            "voter": m.voter, "reachable": m.reachable, "leader": m.leader, "matched": m.matched,
             "resealed": m.resealed,
             "locked_with": (m.locked_with != 0).then_some(m.locked_with),
         })).collect::<Vec<_>>(),
@@ -223,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn one_screen_says_who_leads_and_what_may_fail() {
+    fn status_names_unreachable_managers_and_omits_healthy_internals() {
         let member = |id: u64, leader| MemberStatus {
             member_id: id,
             node_id: vec![u8::try_from(id).expect("small"); 16],
@@ -232,6 +315,7 @@ mod tests {
             voter: true,
             matched: if leader { 9 } else { 0 },
             leader,
+            reachable: id != 3,
             ..Default::default()
         };
         let status = ClusterStatus {
@@ -239,8 +323,8 @@ mod tests {
             applied: 9,
             cluster_id: vec![0; 16],
             term: 2,
-            members: vec![member(1, true), member(2, false)],
-            can_lose: 1,
+            members: vec![member(1, true), member(2, false), member(3, false)],
+            recovery_key: Some(Default::default()),
             roots: vec![vec![1]],
             node_certificate_validity_ms: 90 * 86_400_000,
             oldest_certificate_not_after: 90 * 86_400_000,
@@ -250,36 +334,34 @@ mod tests {
             ..Default::default()
         };
         let want = "\
-cluster       aaaaaaaaaaaaaaaaaaaaaaaaaa
-leader        manager-1 (127.77.0.1:7443)
-managers      2 of 2 vote; can lose 1 more manager
-              2 managers: a quorum is 2, none may fail, and either that fails stops the cluster; 'bulkhead node promote NAME' makes a manager of a standby
-term          2, commit 9, applied here 9
-tasks         3 running, 0 pending
-certificates  1 trusted root; valid for 90d; the first to end ends in 90d
-key ring      epoch 1, opened by 2 of 2
-stores        nothing is left on a manager's disk that was to go
-backups       none can be made: 'bulkhead cluster recovery-key create' comes first
-autolock      off: a restarted manager serves by itself
+cluster    aaaaaaaaaaaaaaaaaaaaaaaaaa
+managers   2 of 3 reachable; can lose none
+nodes      0 of 0 ready
+tasks      3 running, 0 pending
 
-MEMBER  NAME       ADDRESS          VOTES  LOG
-1       manager-1  127.77.0.1:7443  yes    9    leader
-2       manager-2  127.77.0.2:7443  yes    -    answers
+Needs attention:
+  - manager manager-3 (127.77.0.3:7443) is unreachable
+
+MANAGER    ADDRESS          STATE
+manager-1  127.77.0.1:7443  leader
+manager-2  127.77.0.2:7443  reachable
+manager-3  127.77.0.3:7443  unreachable
 ";
-        assert_eq!(people(&status, 0), want);
+        assert_eq!(people(&status, &[], 0), want);
         let renewed = ClusterStatus {
             reseal: 2,
             key_ring_epochs: 2,
             key_ring_left: 7,
             ..status.clone()
         };
-        assert!(people(&renewed, 0).contains("on the disk of manager-1, manager-2"));
-        assert!(people(&renewed, 0).contains("7 values are still under an older one"));
+        assert!(people(&renewed, &[], 0).contains("on the disk of manager-1, manager-2"));
+        assert!(people(&renewed, &[], 0).contains("7 values are still under an older one"));
         let mut locked = ClusterStatus {
             autolock: true,
             unlock_generation: 3,
             ..status
         };
+        locked.members.pop();
         locked.members[0].locked_with = 3;
         let said = |locked: &ClusterStatus| autolock(locked);
         assert_eq!(
@@ -295,6 +377,6 @@ MEMBER  NAME       ADDRESS          VOTES  LOG
             stale: true,
             ..ClusterStatus::default()
         };
-        assert!(people(&stale, 0).contains("STALE") && people(&stale, 0).contains("none known"));
+        assert!(people(&stale, &[], 0).contains("NO QUORUM"));
     }
 }

@@ -108,7 +108,7 @@ fn locked_managers_wait_for_their_key_and_catch_up() {
     assert_eq!(renewed.code, 0, "{}", renewed.whole());
     renewed.says("the last old byte is gone");
     assert!(
-        lab.ok("cluster status")
+        lab.ok("cluster status --format json")
             .contains("epoch 2, opened by 3 of 3 managers")
     );
     for manager in managers {

@@ -191,7 +191,7 @@ fn a_manager_leaves_and_joins_again(lab: &Lab) {
     eventually("what it could open is sealed anew, and the root rolls", || {
         let (phase, issuer) = root(lab);
         let renewed = phase.is_null() && issuer != before;
-        let status = lab.ok("cluster status");
+        let status = lab.ok("cluster status --format json");
         (renewed && status.contains("epoch 2, opened by 2 of 2 managers"))
             .then_some(())
             .ok_or(format!("{phase} {issuer}\n{status}"))

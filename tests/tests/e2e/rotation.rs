@@ -98,10 +98,9 @@ pub(crate) fn issuer(lab: &Lab) -> String {
 fn certificates_last_as_long_as_the_cluster_says(lab: &Lab) {
     lab.run("cluster update --cert-expiry 4m").says("from 5m to 365d");
     lab.ok("cluster update --cert-expiry 48h");
-    assert!(
-        lab.ok("cluster status").contains("valid for 2d"),
-        "{}",
-        lab.ok("cluster status")
+    assert_eq!(
+        lab.json("cluster status")["node_certificate_validity_ms"],
+        2 * 86_400_000
     );
 }
 
