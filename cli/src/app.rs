@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::connection::Connection;
 use crate::context::{Contexts, DEFAULT, name as context_name};
 use crate::environment::Environment;
+use crate::host::Daemon;
 use crate::output::{self, Filters, Format, Listing, Progress, ProgressKind};
 use crate::refusal::{Code, OrRefuse as _, Refusal};
 
@@ -90,13 +91,22 @@ impl<'a> App<'a> {
     pub(crate) fn connect(&self) -> Result<Connection, Refusal> {
         match &self.global.socket {
             Some(path) => Ok(Connection::to_socket(path)),
+            None if self.uses_local_manager() => Ok(Daemon::Manager.connect()),
             None => Connection::through(self.contexts().find(self.global.context.as_deref())?),
         }
     }
 
+    /// Returns whether no context is selected and this host has a packaged manager, which root may then use.
+    fn uses_local_manager(&self) -> bool {
+        self.global.context.is_none()
+            && self.contexts().current().is_none()
+            && Daemon::Manager.socket().exists()
+    }
+
     /// A conversation with the program behind `--socket`.
     pub(crate) fn program(&self) -> Result<Connection, Refusal> {
-        let Some(path) = &self.global.socket else {
+        let packaged = Some(Daemon::Manager.socket()).filter(|socket| socket.exists());
+        let Some(path) = self.global.socket.as_ref().or(packaged.as_ref()) else {
             let reason = "this command talks to one program";
             let help = "name the socket of a program on this machine: --socket DIR/manager.sock, \
                         or DIR/worker/worker.sock of a worker";

@@ -26,6 +26,7 @@ use crate::app::App;
 use crate::command::duration_in;
 use crate::connection::{Connection, READ_LOG, answer};
 use crate::health;
+use crate::host::Daemon;
 use crate::output::text;
 use crate::refusal::{Code, OrRefuse as _, Refusal};
 
@@ -46,7 +47,7 @@ pub(crate) enum ClusterVerb {
     Init(Init),
     /// Adds the program behind --socket to a cluster
     Join(join::Join),
-    /// Takes the program behind --socket out of its cluster
+    /// Takes this server, or the daemon behind --socket, out of its cluster
     Leave {
         /// Leaves even if the cluster cannot be told, or loses its quorum
         #[arg(long)]
@@ -284,7 +285,24 @@ pub(crate) fn new_key() -> Result<(Key, Vec<u8>), Refusal> {
 
 async fn leave(force: bool, app: &mut App<'_>) -> Result<(), Refusal> {
     app.confirm("Take this node out of its cluster for ever?")?;
-    let mut program = app.program()?.local();
+    let mut daemons = Vec::new();
+    if app.global.socket.is_none() {
+        // The worker leaves first, because it may need the local manager to tell the cluster.
+        for daemon in [Daemon::Worker, Daemon::Manager] {
+            daemons.extend(daemon.membership().await.map(|_| daemon.connect()));
+        }
+    }
+    if daemons.is_empty() {
+        daemons.push(app.program()?);
+    }
+    for daemon in daemons {
+        leave_with(&daemon, force, app).await?;
+    }
+    Ok(())
+}
+
+async fn leave_with(daemon: &Connection, force: bool, app: &mut App<'_>) -> Result<(), Refusal> {
+    let mut program = daemon.local();
     let help = "'bulkhead node ls' shows whether it left";
     let call = program.leave(LeaveRequest { force });
     let LeaveResponse { name, told, .. } = answer("cluster leave", LEAVE, help, call).await?;

@@ -15,7 +15,8 @@ use crate::output::text;
 use crate::refusal::{Code, Exit, OrRefuse as _, Refusal};
 use crate::{
     audit, calls, cluster, complete, config, context_verb, copy, dev, docker, events, exec, grant, health,
-    image, network, node, object, operator, policy, quantity, registry, secret, service, stack, task, volume,
+    host, image, network, node, object, operator, policy, quantity, registry, secret, service, stack, task,
+    volume,
 };
 
 /// The `bulkhead` command line.
@@ -36,6 +37,12 @@ pub struct CommandLine {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
+    /// Creates a cluster with this server as its first node
+    Init(host::setup::InitOptions),
+    /// Adds this server to a cluster
+    Join(host::setup::JoinOptions),
+    /// Checks this server's kernel, cgroups, disks, ports, clock and path to the managers
+    Doctor(host::doctor::DoctorOptions),
     /// Makes, joins, leaves and shows the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterVerb),
@@ -152,6 +159,9 @@ pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, Refusal> {
 /// Runs a verb. Most verbs succeed or are refused; only those that can end in a third way return an exit code.
 async fn dispatch(verb: Verb, app: &mut App<'_>) -> Result<Exit, Refusal> {
     match verb {
+        Verb::Init(options) => Box::pin(host::setup::init(options, app)).await?,
+        Verb::Join(options) => Box::pin(host::setup::join(options, app)).await?,
+        Verb::Doctor(options) => host::doctor::run(options, app).await?,
         Verb::Cluster(verb) => cluster::run(verb, app).await?,
         Verb::Node(verb) => node::run(verb, app).await?,
         Verb::Service(verb) => return Box::pin(service::run(verb, app)).await,

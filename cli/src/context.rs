@@ -73,8 +73,8 @@ impl Contexts {
         let chosen = named.map(str::to_owned).or_else(|| self.current());
         let chosen = chosen.ok_or_else(|| {
             let why = "no context is selected, and --context names none";
-            let help = "'bulkhead dev up' makes a local cluster, 'bulkhead cluster init' a real one, \
-                        'bulkhead context use' chooses";
+            let help = "on a manager, run the command with sudo; otherwise select a context with 'bulkhead context use', \
+                        or create a cluster with 'bulkhead init' or 'bulkhead dev up'";
             Refusal::new(Code::NoContext, "context", why, help)
         })?;
         let context = self.at(&chosen);

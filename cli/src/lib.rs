@@ -28,6 +28,7 @@ mod field;
 mod follow;
 mod grant;
 mod health;
+mod host;
 mod image;
 mod input;
 mod key;

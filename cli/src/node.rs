@@ -20,6 +20,7 @@ pub(crate) use self::machine::Machine;
 use crate::app::App;
 use crate::connection::{Connection, Control, Patience, removal};
 use crate::field;
+use crate::host::ssh;
 use crate::noun::{self, Named};
 use crate::output::{Filters, Format, Listing, Row, text};
 use crate::refusal::Refusal;
@@ -48,6 +49,8 @@ const HEADERS: [&str; 11] = [
 /// What can be done with nodes.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeVerb {
+    /// Adds a server to the cluster through ssh
+    Add(ssh::AddOptions),
     /// Lists the nodes
     #[command(visible_alias = "list")]
     Ls(Filters),
@@ -161,6 +164,7 @@ fn availability(text: &str) -> Result<Availability, String> {
 
 pub(crate) async fn run(verb: NodeVerb, app: &mut App<'_>) -> Result<(), Refusal> {
     match verb {
+        NodeVerb::Add(options) => Box::pin(ssh::add(options, app)).await,
         NodeVerb::Ls(filters) => ls(app, &filters).await,
         NodeVerb::Ps { nodes, filters } => task::of_nodes(app, nodes, &filters).await,
         NodeVerb::Inspect { nodes, exposure } => {

@@ -28,11 +28,15 @@ const WARNING: &str = "warning: a ticket on the command line can be read by ever
 /// Where it cannot be started again: then the ticket stands on the line, and nothing else must be done with it.
 pub fn ticket(line: impl Iterator<Item = OsString>) -> io::Result<()> {
     let line: Vec<OsString> = line.collect();
-    let Some(scrubbed) = without_ticket(&line) else {
+    let scrubbed = if let Some(scrubbed) = without_ticket(&line) {
+        // What cannot be said is no reason to leave the ticket where it stands.
+        let _ = writeln!(io::stderr(), "{WARNING}");
+        scrubbed
+    } else if let Some(scrubbed) = without_join_token(&line) {
+        scrubbed
+    } else {
         return Ok(());
     };
-    // What cannot be said is no reason to leave the ticket where it stands.
-    let _ = writeln!(io::stderr(), "{WARNING}");
     // A pipe holds far more than a ticket, so this write waits for nobody.
     let (reader, mut writer) = io::pipe()?;
     let ticket = scrubbed.ticket.as_bytes();
@@ -75,6 +79,27 @@ fn without_ticket(line: &[OsString]) -> Option<Scrubbed<'_>> {
     Some(Scrubbed { ticket, rest })
 }
 
+/// Removes the token from `bulkhead join TOKEN`. That form is documented, so it causes no warning.
+///
+/// Any word with a token's prefix counts, in any case, so that a usage error does not print a mistyped token.
+fn without_join_token(line: &[OsString]) -> Option<Scrubbed<'_>> {
+    let is_flag = |word: &OsString| word.as_bytes().starts_with(b"-");
+    // Only flags, or the values of flags, may precede the command.
+    let command =
+        (1..line.len()).find(|&at| line[at] == "join" || !(is_flag(&line[at]) || is_flag(&line[at - 1])))?;
+    let is_token = |word: &OsString| word.as_bytes().to_ascii_uppercase().starts_with(b"BULKHEAD-1-");
+    let at = (command..line.len()).find(|&at| is_token(&line[at]) && line[at - 1] != "--name")?;
+    let start = if line[at - 1] == "--token-file" {
+        at - 1
+    } else {
+        at
+    };
+    let replacement = ["--token-file".into(), "-".into()];
+    let rest = [&line[1..start], &replacement, &line[at + 1..]].concat();
+    let ticket = &line[at];
+    (line[command] == "join").then_some(Scrubbed { ticket, rest })
+}
+
 fn is_ticket(word: &OsStr) -> bool {
     word.as_bytes().starts_with(TICKET)
 }
@@ -111,6 +136,21 @@ mod tests {
                 "--context x operator -q join --ticket-file - m:1 --name n",
             )),
         );
+    }
+
+    #[test]
+    fn token_is_removed_only_from_the_join_command() {
+        let rest = |line: &str| {
+            let line: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            without_join_token(&line).map(|scrubbed| scrubbed.rest.join(OsStr::new(" ")))
+        };
+        let expected = "--progress none join --name n --token-file -";
+        assert_eq!(
+            rest("b --progress none join --name n BULKHEAD-1-a-b"),
+            Some(expected.into())
+        );
+        assert_eq!(rest("b join --token-file bulkhead-token"), None);
+        assert_eq!(rest("b secret create join BULKHEAD-1-a-b"), None);
     }
 
     #[test]

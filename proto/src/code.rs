@@ -238,6 +238,10 @@ codes! {
     DevPrivilege = "BH-E0122", Denied, "not enough privilege";
     /// A program of the local cluster did not do its part.
     DevFailed = "BH-E0123", Failed, "the local cluster failed";
+    /// A check of `doctor` failed, or a systemd unit did not start.
+    HostUnfit = "BH-E0124", Failed, "host check failed";
+    /// `ssh`, or the command that it ran on a server, failed.
+    RemoteFailed = "BH-E0125", Failed, "remote command failed";
     /// A step that destroys needs a yes.
     NotConfirmed = "BH-E0130", Usage, "not confirmed";
     /// The audit log is not what was written.

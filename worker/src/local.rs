@@ -189,6 +189,13 @@ fn status(standing: &Standing) -> wire::LocalStatus {
                     None => "looks for a manager; its tasks run on".into(),
                 },
                 name: member.keep.name.clone(),
+                managers: member
+                    .told
+                    .borrow()
+                    .managers
+                    .iter()
+                    .map(|manager| manager.address.clone())
+                    .collect(),
                 certificate_not_after: identity.current().certificate.not_after_ms(),
                 ..Default::default()
             }

@@ -63,7 +63,7 @@ pub(crate) struct Create {
     /// A label of the nodes that join with it, key=value
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
     label: Vec<Label>,
-    /// The name that the joining node gets; no other node may use the ticket
+    /// Name of the node that may use the token. If that node exists and lacks the role, the token adds the role to it
     #[arg(long, value_name = "NAME")]
     for_node: Option<String>,
     /// A node that joins with it waits for 'bulkhead node approve'
@@ -150,6 +150,19 @@ pub(crate) async fn issue_for(connection: &mut Connection, role: Role, uses: u32
     Ok(Zeroizing::new(std::mem::take(&mut answer.ticket)))
 }
 
+/// Creates a single-use token for the node `name`. If that node exists and lacks the role, the token adds the role to it.
+pub(crate) async fn issue_for_node(
+    connection: &mut Connection,
+    role: Role,
+    name: &str,
+) -> Result<Ticket, Refusal> {
+    let options = Create {
+        for_node: Some(name.to_owned()),
+        ..Create::for_uses(role, 1)
+    };
+    Ok(Zeroizing::new(issue(connection, &options).await?.ticket))
+}
+
 pub(crate) async fn create(options: Create, app: &mut App<'_>) -> Result<(), Refusal> {
     let mut answer = issue(&mut app.connect()?, &options).await?;
     let ticket: Ticket = Zeroizing::new(std::mem::take(&mut answer.ticket));
@@ -163,7 +176,7 @@ pub(crate) async fn create(options: Create, app: &mut App<'_>) -> Result<(), Ref
     };
     app.show(|| format!("{}\n", ticket.as_str()), json)?;
     if !app.global.quiet {
-        for line in next_steps(&options, answer.expires_at, &managers) {
+        for line in next_steps(&options, answer.expires_at) {
             app.say(&line);
         }
     }
@@ -171,7 +184,7 @@ pub(crate) async fn create(options: Create, app: &mut App<'_>) -> Result<(), Ref
 }
 
 /// What the holder does with a ticket.
-fn next_steps(options: &Create, expires_at: i64, managers: &[&str]) -> Vec<String> {
+fn next_steps(options: &Create, expires_at: i64) -> Vec<String> {
     let (role, uses) = (options.role, options.uses);
     let until = text::time(expires_at);
     let called = options.for_node.as_ref().map(|name| format!(" as '{name}'"));
@@ -183,19 +196,16 @@ fn next_steps(options: &Create, expires_at: i64, managers: &[&str]) -> Vec<Strin
         until.as_str().unwrap_or("it is revoked")
     );
     let command = match role {
-        Role::Operator => "operator join --ticket-file FILE",
-        Role::Manager | Role::Standby => {
-            "cluster join --socket DIR/manager.sock --ticket-file FILE --advertise HOST:PORT"
+        Role::Operator => "bulkhead operator join --ticket-file FILE",
+        Role::Standby => {
+            "bulkhead cluster join --socket DIR/manager.sock --ticket-file FILE --advertise HOST:PORT"
         }
-        Role::Worker | Role::Unspecified => "cluster join --socket DIR/worker/worker.sock --ticket-file FILE",
+        Role::Manager | Role::Worker | Role::Unspecified => "sudo bulkhead join TOKEN",
     };
     let mut steps = vec![
         first,
-        "put it into a file (or pipe it, with '-' as the file), and run there:".into(),
-        format!(
-            "  bulkhead {command} {}",
-            text::or(&managers.join(" "), "HOST:PORT")
-        ),
+        "run this on the joining machine:".into(),
+        format!("  {command}"),
     ];
     if options.approve {
         steps.push(
@@ -267,15 +277,12 @@ mod tests {
 
     #[test]
     fn the_next_step_is_a_whole_command() {
-        let steps = next_steps(&Create::for_uses(Role::Worker, 2), 1_000, &["m1:7443", "m2:7443"]);
+        let steps = next_steps(&Create::for_uses(Role::Worker, 2), 1_000);
         assert!(
             steps[0].starts_with("this ticket lets 2 workers join until 1970-01-01"),
             "{steps:?}"
         );
-        assert_eq!(
-            steps[2],
-            "  bulkhead cluster join --socket DIR/worker/worker.sock --ticket-file FILE m1:7443 m2:7443"
-        );
+        assert_eq!(steps[2], "  sudo bulkhead join TOKEN");
     }
 
     #[test]

@@ -272,6 +272,12 @@ fn show(status: &mut LocalStatus, keep: &Keep) {
     status.node_id = subject.node.to_wire();
     status.cluster_id = subject.cluster.to_wire();
     status.name = keep.name();
+    status.managers = keep
+        .file()
+        .managers
+        .iter()
+        .map(|manager| manager.address.clone())
+        .collect();
     status.set_role(subject.role.to_wire());
     status.epoch = keep.file().manager.as_ref().map_or(0, |part| part.epoch);
     status.certificate_not_after = certificate.not_after_ms();
