@@ -387,6 +387,12 @@ async fn ls(app: &mut App<'_>, filters: &Filters) -> Result<(), Refusal> {
     };
     app.list(listing, filters)?;
     if !app.global.quiet && app.global.format.is_none_or(|it| it == Format::Table) {
+        for node in nodes.iter().filter(|node| node.status() == NodeStatus::NotReady) {
+            app.say(&format!(
+                "{} cannot start tasks: {}",
+                node.name, node.status_reason
+            ));
+        }
         for warning in nodes.iter().filter_map(clone_warning) {
             app.say(&warning);
         }
@@ -509,6 +515,7 @@ fn state(node: &Node) -> &'static str {
     match node.status() {
         NodeStatus::Unspecified | NodeStatus::Unknown => "unknown",
         NodeStatus::Ready => "ready",
+        NodeStatus::NotReady => "not-ready",
         NodeStatus::Down => "down",
     }
 }

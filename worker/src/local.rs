@@ -178,13 +178,15 @@ fn status(standing: &Standing) -> wire::LocalStatus {
             let identity = &member.keep.identity;
             let connected = member.connected.borrow();
             let subject = identity.subject();
+            let sandbox_error = &member.node.description.sandbox_error;
             wire::LocalStatus {
                 phase: wire::Phase::Member.into(),
                 role,
                 node_id: subject.node.to_wire(),
                 cluster_id: subject.cluster.to_wire(),
-                ready: connected.is_some(),
+                ready: connected.is_some() && sandbox_error.is_empty(),
                 detail: match &*connected {
+                    _ if !sandbox_error.is_empty() => format!("cannot start tasks: {sandbox_error}"),
                     Some(connected) => format!("has a session with the manager at {}", connected.manager),
                     None => "looks for a manager; its tasks run on".into(),
                 },

@@ -209,7 +209,7 @@ fn ready_workers(state: &State) -> Vec<NodeId> {
     let judged = state
         .nodes()
         .filter(|it| matches!(it.role(), Role::Worker | Role::Standby));
-    let ready = judged.filter(|it| it.status() == NodeStatus::Ready);
+    let ready = judged.filter(|node| matches!(node.status(), NodeStatus::Ready | NodeStatus::NotReady));
     ready.filter_map(|it| it.id[..].try_into().ok()).collect()
 }
 

@@ -142,7 +142,7 @@ pub(crate) fn node_status(state: &State, alive: &BTreeSet<NodeId>, verdict: &Ver
             continue;
         };
         let (status, reason) = match verdict {
-            _ if alive.contains(&id) => (NodeStatus::Ready, String::new()),
+            _ if alive.contains(&id) => status_of_connected(node),
             Verdict::Down(down) if down.contains(&id) => {
                 (NodeStatus::Down, "no manager hears from it".to_owned())
             }
@@ -167,6 +167,18 @@ pub(crate) fn node_status(state: &State, alive: &BTreeSet<NodeId>, verdict: &Ver
         }
     }
     plan
+}
+
+/// Returns the status of a node that sends heartbeats. A worker is ready only if its test sandbox started.
+fn status_of_connected(node: &wire::Node) -> (NodeStatus, String) {
+    match node
+        .description
+        .as_ref()
+        .map_or("", |description| &description.sandbox_error)
+    {
+        "" => (NodeStatus::Ready, String::new()),
+        error => (NodeStatus::NotReady, error.to_owned()),
+    }
 }
 
 #[cfg(test)]
@@ -233,6 +245,30 @@ mod tests {
         liveness.heard(id(0), Duration::ZERO, START);
         check(&liveness, 14_999, &[]);
         check(&liveness, 15_000, &[0]);
+    }
+
+    #[test]
+    fn connected_worker_without_a_working_sandbox_is_not_ready() {
+        let worker = wire::Node {
+            id: id(1).to_wire(),
+            name: "worker".into(),
+            role: Role::Worker.into(),
+            description: Some(wire::NodeDescription {
+                sandbox_error: "cannot mount".into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let mut state = State::default();
+        crate::testing::commit(&mut state, vec![bulkhead_raft::state::create(worker)]);
+        for step in node_status(&state, &[id(1)].into(), &Verdict::Down(BTreeSet::new()), 0).steps {
+            crate::testing::commit(&mut state, step.changes);
+        }
+        let record = state.node(id(1)).expect("listed");
+        assert_eq!(
+            (record.status(), &*record.status_reason),
+            (NodeStatus::NotReady, "cannot mount")
+        );
     }
 
     #[test]

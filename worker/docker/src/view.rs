@@ -119,7 +119,7 @@ fn node(node: &Node, status: &ClusterStatus) -> Value {
     let reachability = if is_reachable { "reachable" } else { "unreachable" };
     let state = match node.status() {
         NodeStatus::Ready => "ready",
-        NodeStatus::Down => "down",
+        NodeStatus::Down | NodeStatus::NotReady => "down",
         // Managers and standbys report to nobody; those that vote answer.
         _ if member.is_some() => "ready",
         _ => "unknown",
