@@ -129,6 +129,10 @@ pub async fn run_on(machine: Machine, config: Config, stop: CancellationToken) -
     }
     program.work.spawn(serve_local(program.clone(), incoming));
     tracing::info!(socket = %config.socket.display(), "waiting on the local socket");
+    // Readiness does not wait for a quorum: after a power cut, the other managers may start much later.
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+        tracing::warn!(%error, "cannot notify the service manager");
+    }
     let ended = tokio::select! {
         biased;
         () = stop.cancelled() => Ok(()),
