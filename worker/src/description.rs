@@ -67,7 +67,6 @@ fn features(facts: &NodeFacts) -> Vec<wire::Feature> {
         feature("controllers", facts.controllers.join(" ")),
         feature("landlock", landlock),
         feature("tmpfs-noswap", present(facts.tmpfs_noswap)),
-        feature("time-namespace", present(facts.time_namespace)),
     ];
     let fallbacks = facts.fallbacks.iter().cloned();
     all.extend(fallbacks.map(|text| feature("fallback", text)));
@@ -86,7 +85,6 @@ mod tests {
             cgroup: "v2".into(),
             controllers: vec!["memory".into(), "pids".into()],
             tmpfs_noswap: false,
-            time_namespace: true,
             memory_bytes: 1,
             cpu_millis: 2_000,
             fallbacks: vec!["no tmpfs noswap: secrets are kept in a sealed ramfs".into()],
@@ -108,7 +106,6 @@ mod tests {
                 "controllers=memory pids",
                 "landlock=absent",
                 "tmpfs-noswap=absent",
-                "time-namespace=present",
                 "fallback=no tmpfs noswap: secrets are kept in a sealed ramfs",
             ]
         );

@@ -212,7 +212,6 @@ fn facts() -> NodeFacts {
         kernel: "simulated".into(),
         cgroup: "v2".into(),
         tmpfs_noswap: true,
-        time_namespace: true,
         memory_bytes: 16 << 30,
         cpu_millis: 16_000,
         first_port: 1,

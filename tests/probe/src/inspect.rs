@@ -168,7 +168,7 @@ fn groups() -> Vec<u32> {
 }
 
 fn namespaces() -> String {
-    let kinds = ["cgroup", "ipc", "mnt", "net", "pid", "time", "user", "uts"];
+    let kinds = ["cgroup", "ipc", "mnt", "net", "pid", "user", "uts"];
     let link = |kind: &str| fs::read_link(format!("/proc/self/ns/{kind}"));
     object(kinds.map(|kind| {
         (

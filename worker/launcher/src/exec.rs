@@ -156,9 +156,7 @@ fn start_copy(
 /// Enters all namespaces of a task at once; that of processes counts for children only.
 fn join(task: &OwnedFd) -> io::Result<()> {
     let all = TASK_NAMESPACES | libc::CLONE_NEWCGROUP;
-    setns(task, CloneFlags::from_bits_retain(all))?;
-    let _ = setns(task, CloneFlags::from_bits_retain(libc::CLONE_NEWTIME)); // absent where the task has none either
-    Ok(())
+    Ok(setns(task, CloneFlags::from_bits_retain(all))?)
 }
 
 /// The worker's ends, and the program's input, output and error streams. A terminal is one of the task's own, so that the program

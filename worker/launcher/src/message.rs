@@ -720,8 +720,6 @@ pub struct NodeFacts {
     pub controllers: Vec<String>,
     /// Whether secrets are kept from swap by tmpfs itself.
     pub tmpfs_noswap: bool,
-    /// Whether tasks get their own time namespace.
-    pub time_namespace: bool,
     /// Total memory in bytes, the launcher's own control group considered.
     pub memory_bytes: u64,
     /// Processors in thousandths.

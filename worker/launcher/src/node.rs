@@ -7,7 +7,6 @@ use crate::rootless::Power;
 use crate::sandbox::cgroup::{Groups, WANTED};
 use crate::sandbox::{mounts, network, sys};
 use std::fs;
-use std::path::Path;
 
 /// Since this version Landlock keeps tasks from abstract sockets that are not their own.
 const ABSTRACT_SOCKETS: u32 = 6;
@@ -27,7 +26,6 @@ pub(crate) fn probe(cgroups: &Groups, memory_limit: Option<u64>, power: Power, o
         cgroup: cgroups.kind().to_owned(),
         controllers: cgroups.controllers(),
         tmpfs_noswap: mounts::tmpfs_noswap(),
-        time_namespace: Path::new("/proc/self/ns/time").exists(),
         memory_bytes: memory_limit.map_or(total, |limit| limit.min(total)),
         cpu_millis: cpus as u64 * 1_000,
         first_port: match power {
@@ -59,9 +57,6 @@ fn note_fallbacks(facts: &mut NodeFacts, is_root: bool, wants_network: bool) {
     }
     if !facts.tmpfs_noswap {
         note("no tmpfs noswap: secrets are kept in a sealed ramfs");
-    }
-    if !facts.time_namespace {
-        note("no time namespace: tasks see the machine's uptime");
     }
     for name in WANTED {
         if !facts.controllers.iter().any(|it| it == name) {

@@ -22,7 +22,7 @@ const STATUS: [&str; 11] = [
     "Seccomp",
     "Seccomp_filters",
 ];
-const NAMESPACES: [&str; 8] = ["cgroup", "ipc", "mnt", "net", "pid", "time", "user", "uts"];
+const NAMESPACES: [&str; 7] = ["cgroup", "ipc", "mnt", "net", "pid", "user", "uts"];
 
 /// Reads the profile of a process.
 pub(crate) fn read(pid: u32, groups: &Groups, layers: &[DiffId]) -> io::Result<Profile> {

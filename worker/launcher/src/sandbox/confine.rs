@@ -40,7 +40,6 @@ pub(crate) fn run_task(
     // 1. Root of the task's user namespace and nobody outside; invisible to its other processes.
     become_namespace_root()?;
     unshare(CloneFlags::CLONE_NEWCGROUP).step("make a cgroup namespace")?;
-    let _ = unshare(CloneFlags::from_bits_retain(libc::CLONE_NEWTIME)); // reported as absent by the probe
     nix::unistd::sethostname(&spec.hostname).step("set the host name")?;
 
     // 2. The task's own root; the settings of its namespaces while procfs is writable.

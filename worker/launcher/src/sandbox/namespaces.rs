@@ -11,8 +11,10 @@ use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 
-/// The namespaces of a task, made in one step. The cgroup and time namespaces follow from within,
-/// because the first must see the task's own control groups as its root.
+/// The namespaces of a task, made in one step. The task unshares its cgroup namespace later,
+/// because that namespace must have the task's own cgroup as its root.
+///
+/// A task has no time namespace. Linux 6.1 does not enter one at `execve`, and the process then cannot create threads.
 pub(crate) const TASK_NAMESPACES: libc::c_int = libc::CLONE_NEWUSER
     | libc::CLONE_NEWNS
     | libc::CLONE_NEWPID
