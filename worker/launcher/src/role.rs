@@ -14,7 +14,7 @@ use nix::sys::signal::SigSet;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use rustix::thread::CapabilitySet;
 use serde::Serialize;
-use std::ffi::OsStr;
+use std::ffi::{CString, OsStr};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -105,6 +105,10 @@ pub fn play(name: &OsStr) -> Option<io::Result<()>> {
         b"bulkhead-run-proxy" => || become_program(CapabilitySet::NET_BIND_SERVICE),
         _ => return None,
     };
+    // The kernel names a process after its executable, which is /proc/self/fd/N here. It keeps the first 15 bytes.
+    if let Ok(name) = CString::new(name.as_encoded_bytes()) {
+        let _ = rustix::thread::set_name(&name); // only process listings and logs use the name
+    }
     // The launcher blocks those of which it hears by a descriptor.
     let unblocked = SigSet::empty().thread_set_mask();
     Some(unblocked.map_err(io::Error::from).and_then(|()| role()))
