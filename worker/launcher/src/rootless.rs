@@ -18,6 +18,8 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
+const APPARMOR_RESTRICTION: &str = "/proc/sys/kernel/apparmor_restrict_unprivileged_userns";
+
 /// Where the ids of tasks come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Power {
@@ -37,9 +39,28 @@ pub(crate) fn enter(data: &Path, worker_uid: u32) -> anyhow::Result<Power> {
             .context("could not go back to the namespace of the tasks that run")?,
         None => make(worker_uid)?,
     }
-    leave_mounts().context("could not make a mount namespace")?;
-    rustix::thread::set_thread_groups(&[]).context("could not drop the user's supplementary groups")?;
+    use_capabilities().map_err(|error| {
+        let setting = fs::read_to_string(APPARMOR_RESTRICTION).unwrap_or_default(); // only Ubuntu's kernels have it
+        add_apparmor_hint(error, &setting)
+    })?;
     Ok(Power::Namespace)
+}
+
+/// Makes the first system calls that need capabilities in the user namespace.
+fn use_capabilities() -> anyhow::Result<()> {
+    leave_mounts().context("could not make a mount namespace")?;
+    rustix::thread::set_thread_groups(&[]).context("could not drop the user's supplementary groups")
+}
+
+/// Ubuntu 24.04 lets a non-root user create a user namespace, and then AppArmor denies every capability in it.
+fn add_apparmor_hint(error: anyhow::Error, setting: &str) -> anyhow::Error {
+    if setting.trim() != "1" {
+        return error;
+    }
+    error.context(
+        "AppArmor denies capabilities in the user namespaces of non-root users: start the launcher as root, give it an \
+         AppArmor profile with the rule 'userns,', or run 'sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0'",
+    )
 }
 
 /// The namespace that the launcher before this one had, if a supervisor is left in it.
@@ -53,8 +74,8 @@ fn of_tasks(data: &Path) -> Option<File> {
 fn make(worker_uid: u32) -> anyhow::Result<()> {
     let target = std::process::id();
     let refused = |error: anyhow::Error| Refusal::invalid(format!("{error:#}"));
-    let hint = "this user may not make a user namespace: start it as root, or see the kernel's settings user.max_user_namespaces, \
-                kernel.unprivileged_userns_clone and kernel.apparmor_restrict_unprivileged_userns";
+    let hint = "this user may not make a user namespace: start it as root, or see the kernel's settings user.max_user_namespaces \
+                and kernel.unprivileged_userns_clone";
     let leave = |_: &_| unshare(CloneFlags::CLONE_NEWUSER).context(hint).map_err(refused);
     child::start(0, None, leave, |_| {
         map_ids(target, worker_uid).map_err(refused)?;
@@ -143,6 +164,15 @@ mod tests {
             assert_eq!(subordinate(text, name, uid), wanted, "{name}");
         }
         assert_eq!((after_all(text), after_all("")), (531_072, 100_000));
+    }
+
+    #[test]
+    fn apparmor_hint_appears_only_when_the_restriction_is_enabled() {
+        for (setting, has_hint) in [("1\n", true), ("0\n", false), ("", false)] {
+            let message = format!("{:#}", add_apparmor_hint(anyhow::anyhow!("denied"), setting));
+            assert_eq!(message.contains("AppArmor"), has_hint, "{message}");
+            assert!(message.ends_with("denied"), "{message}");
+        }
     }
 
     #[test]
