@@ -399,7 +399,7 @@ pub struct TaskSpec {
     pub host_network: bool,
     /// What it may do inside its sandbox.
     pub sandbox: Sandbox,
-    /// Whether it may write everywhere: into memory that is its own, of which this may take half of what it has.
+    /// Whether the root file system is writable. The changes may take half of the memory limit, where the node can enforce that.
     pub writable: bool,
     /// What else was said of how its program is run.
     pub options: Options,
@@ -720,6 +720,8 @@ pub struct NodeFacts {
     pub controllers: Vec<String>,
     /// Whether secrets are kept from swap by tmpfs itself.
     pub tmpfs_noswap: bool,
+    /// Whether tmpfs supports user xattrs, so that writable layers can be in memory.
+    pub tmpfs_xattrs: bool,
     /// Total memory in bytes, the launcher's own control group considered.
     pub memory_bytes: u64,
     /// Processors in thousandths.

@@ -26,6 +26,7 @@ pub(crate) fn probe(cgroups: &Groups, memory_limit: Option<u64>, power: Power, o
         cgroup: cgroups.kind().to_owned(),
         controllers: cgroups.controllers(),
         tmpfs_noswap: mounts::tmpfs_noswap(),
+        tmpfs_xattrs: mounts::tmpfs_supports_xattrs(),
         memory_bytes: memory_limit.map_or(total, |limit| limit.min(total)),
         cpu_millis: cpus as u64 * 1_000,
         first_port: match power {
@@ -57,6 +58,13 @@ fn note_fallbacks(facts: &mut NodeFacts, is_root: bool, wants_network: bool) {
     }
     if !facts.tmpfs_noswap {
         note("no tmpfs noswap: secrets are kept in a sealed ramfs");
+    }
+    if !facts.tmpfs_xattrs {
+        note(if facts.volume_sizes {
+            "no user xattrs on tmpfs: writable layers are stored on disk"
+        } else {
+            "no user xattrs on tmpfs: writable layers are stored on disk, without a size limit"
+        });
     }
     for name in WANTED {
         if !facts.controllers.iter().any(|it| it == name) {

@@ -2,6 +2,7 @@
 //! supervisor.
 
 use super::*;
+use crate::sandbox::mounts::WritableLayer;
 
 /// A start that waits for its layers to be verified.
 #[derive(Debug)]
@@ -88,6 +89,12 @@ impl Server {
 
     fn begin(&self, task: &mut Task, start: WaitingStart, layers: Vec<String>) -> io::Result<()> {
         let record = &mut task.record;
+        let writable_layer = WritableLayer::choose(&start.spec, &self.facts);
+        if let Some(WritableLayer::Volume(name)) = &writable_layer {
+            // It follows the spec's volumes, and the launcher removes it like any anonymous volume.
+            record.volumes.push(name.clone());
+            self.make_volume(name, 0)?;
+        }
         self.folders.save(record)?;
         record.groups.create(&start.spec.limits)?;
         let folder = self.folders.descriptor(&record.task)?;
@@ -99,6 +106,7 @@ impl Server {
             spec: start.spec,
             record: record.clone(),
             layers,
+            writable_layer,
             offers: self.facts.offers.clone(),
         };
         let roles = &self.roles;

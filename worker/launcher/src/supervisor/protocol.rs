@@ -2,6 +2,7 @@
 //! the task unchanged.
 
 use crate::message::{ExitRecord, Offer, Refusal, Reply, TaskSpec};
+use crate::sandbox::mounts::WritableLayer;
 use crate::tasks::TaskRecord;
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +16,8 @@ pub(crate) struct Assignment {
     pub record: TaskRecord,
     /// Layer folders below the state folder, topmost first.
     pub layers: Vec<String>,
+    /// Where changes to the root file system go; `None` if it is read-only.
+    pub writable_layer: Option<WritableLayer>,
     /// What the host offers of its own.
     pub offers: Vec<Offer>,
 }

@@ -42,6 +42,7 @@ mod primitive;
 mod secrets;
 mod skeleton;
 mod volumes;
+mod writable;
 
 use host::HostPlaces;
 use primitive::*;
@@ -49,6 +50,7 @@ pub(crate) use primitive::{NO_GAIN, Owner, attach, change_root, clone_tree, new_
 pub(crate) use skeleton::is_every_tasks;
 use skeleton::*;
 pub(crate) use volumes::NEW;
+pub(crate) use writable::{WritableLayer, tmpfs_supports_xattrs};
 
 /// Files of procfs that tell about the host, its boot or its other users; hidden by an empty one of ours.
 const HIDDEN_FILES: [&str; 13] = [
@@ -145,6 +147,11 @@ impl Stage {
         }
         let layers = task.layers.iter().map(|layer| open_layer(layer, mapping));
         let layers: Vec<OwnedFd> = layers.collect::<Result<_, _>>()?;
+        let upper = task
+            .writable_layer
+            .as_ref()
+            .map(|layer| layer.mount(spec, base, mapping));
+        let upper = upper.transpose().step("create the writable layer")?;
         let names = names(spec);
 
         enter_stage(base)?;
@@ -163,13 +170,8 @@ impl Stage {
             workload_api = Some(listener);
             placed.push(Placed::new(WORKLOAD_API, place, Kind::Ours));
         }
-        if spec.writable {
-            let bytes = spec.limits.memory_bytes / 2;
-            let memory = tmpfs(base, bytes, "0755", NO_GAIN).step("make a writable layer")?;
-            attach(&memory, "u").step("make a writable layer")?;
-            for folder in ["u/upper", "u/work"] {
-                make_folder(folder).step("make a writable layer")?;
-            }
+        if let Some(upper) = &upper {
+            writable::attach_to_stage(upper).step("attach the writable layer")?;
         }
         for (number, layer) in layers.iter().enumerate() {
             let place = format!("l/{number}");
