@@ -31,6 +31,9 @@ const BLOCKS: u32 = 64;
 /// Owns the files of unpacked layers. No process but the unpacker has these ids, unless the launcher has no others, as where it is a plain user's: then all of its tasks have them.
 pub(crate) const IMAGE_RANGE: IdRange = IdRange(0);
 
+/// The range of the sandbox check at startup. It follows the last block, so no task has it and it needs no claim.
+pub(crate) const CHECK_RANGE: IdRange = IdRange(BLOCKS * BLOCK);
+
 /// 65,536 consecutive host ids, named by their number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct IdRange(u32);

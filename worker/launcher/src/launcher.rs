@@ -13,7 +13,7 @@ use crate::sandbox::options::set_limit;
 use crate::server::Server;
 use crate::tasks::{TaskFolders, TaskRecord, boot_id};
 use crate::volumes::Volumes;
-use crate::{forget, node, offers, place};
+use crate::{forget, node, offers, place, sandbox_check};
 use anyhow::{Context, bail};
 use clap::Parser;
 use nix::sys::signal::{SigSet, Signal};
@@ -188,6 +188,7 @@ fn open_server(options: &Options, data: &Path, power: Power) -> anyhow::Result<S
         children: children(options, data, power)?,
     };
     reconcile(&mut server, records).context("could not take over the existing tasks")?;
+    server.facts.sandbox_error = sandbox_check::find_error(&server, &state);
     Ok(server)
 }
 

@@ -38,6 +38,7 @@ mod program;
 mod reconcile;
 mod rootless;
 mod sandbox;
+mod sandbox_check;
 mod server;
 mod spec;
 mod supervisor;

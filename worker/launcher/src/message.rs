@@ -740,6 +740,8 @@ pub struct NodeFacts {
     pub offers_network: bool,
     /// What its administrator counts.
     pub resources: Vec<Resource>,
+    /// Why the launcher could not start a sandbox at startup, and how to fix it. While this is set, no task can start.
+    pub sandbox_error: Option<String>,
 }
 
 /// The sandbox of a running task, as the kernel reports it from outside.

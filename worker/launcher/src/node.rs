@@ -40,6 +40,7 @@ pub(crate) fn probe(cgroups: &Groups, memory_limit: Option<u64>, power: Power, o
         offers_network: wants_network && landlock_abi >= ABSTRACT_SOCKETS,
         resources: offers.resources,
         fallbacks: Vec::new(),
+        sandbox_error: None,
     };
     note_fallbacks(&mut facts, is_root, wants_network);
     facts

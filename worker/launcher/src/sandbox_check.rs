@@ -1,0 +1,165 @@
+//! Starts one sandbox when the launcher starts, so that a node that cannot run tasks reports why.
+//!
+//! The check uses a real supervisor, an id-mapped layer in the data directory and real cgroups. The layer is empty, so the
+//! last step, `execve`, fails. That failure proves that every earlier step succeeded. The check is not a task: it has no
+//! record, and it takes none of the tasks' id ranges.
+
+use crate::id_range::{CHECK_RANGE, IMAGE_RANGE};
+use crate::message::{Limits, Options, Refusal, RefusalCode, Sandbox, TaskId, TaskSpec};
+use crate::sandbox::Step;
+use crate::sandbox::cgroup::Groups;
+use crate::server::Server;
+use crate::supervisor::protocol::{Assignment, FromSupervisor};
+use crate::tasks::TaskRecord;
+use crate::{clock, layers, place};
+use rustix::process::Signal;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::time::Duration;
+
+/// The name of the check's directory and cgroup. No task id contains a dot.
+const NAME: &str = "sandbox.check";
+/// A check takes milliseconds. This limit only keeps a hung kernel call from blocking the launcher.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Returns what failed and how to fix it, or `None` if a sandbox starts. `state` is the launcher's state directory.
+pub(crate) fn find_error(server: &Server, state: &Path) -> Option<String> {
+    let directory = state.join(NAME);
+    let cgroups = server.cgroups.of_task(NAME);
+    let result = start_sandbox(server, &directory, &cgroups);
+    if let Err(error) = clean_up(&directory, &cgroups) {
+        tracing::warn!(%error, "could not clean up after the sandbox check");
+    }
+    let failure = result.err()?;
+    let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default(); // it only improves the hint
+    let fix = suggest_fix(&failure.message, &mountinfo, state);
+    let error = format!("{}; {fix}", failure.message);
+    tracing::error!(%error, "this node cannot start tasks");
+    Some(error)
+}
+
+fn start_sandbox(server: &Server, directory: &Path, cgroups: &Groups) -> Result<(), Refusal> {
+    let step = "write to the data directory";
+    place::remove_all(directory).step(step)?;
+    layers::make_folder(directory, &["root"], 0o755).step(step)?;
+    let directory = OwnedFd::from(File::open(directory).step(step)?);
+    let assignment = assignment(server, cgroups);
+    cgroups.create(&assignment.spec.limits).step("create a cgroup")?;
+
+    let roles = &server.roles;
+    let descriptors = [
+        &server.state,
+        &directory,
+        &roles.task_filters,
+        &roles.supervisor_filters,
+    ];
+    let started = roles.order("bulkhead-supervisor", Some(NAME), &assignment, descriptors);
+    let (connection, supervisor) = started.step("start a supervisor")?;
+    let response = match clock::readable(&connection, Some(clock::monotonic() + CHECK_TIMEOUT)) {
+        Ok(true) => connection.receive(),
+        Ok(false) => Err(io::ErrorKind::TimedOut.into()),
+        Err(error) => Err(error),
+    };
+    // The server's loop reaps the supervisor.
+    supervisor.signal(Signal::KILL);
+    match response.step("receive the supervisor's response")? {
+        Some((FromSupervisor::Begun(Err(failure)), _)) if failure.code == RefusalCode::NotExecutable => {
+            Ok(())
+        }
+        Some((FromSupervisor::Begun(Err(failure)), _)) => Err(failure),
+        Some(_) | None => Err(Refusal::new(
+            RefusalCode::StartFailed,
+            "the supervisor exited before the sandbox was complete",
+        )),
+    }
+}
+
+fn assignment(server: &Server, cgroups: &Groups) -> Assignment {
+    let task = TaskId::try_from("sandbox-check".to_owned()).expect("the id is valid");
+    let record = TaskRecord {
+        task: task.clone(),
+        epoch: 0,
+        layers: Vec::new(),
+        volumes: Vec::new(),
+        // A rootless launcher has only the image range.
+        range: if server.ids.is_some() {
+            CHECK_RANGE
+        } else {
+            IMAGE_RANGE
+        },
+        groups: cgroups.clone(),
+        boot_id: server.boot_id.clone(),
+        started_at_ms: clock::wall_ms(),
+        supervisor: None,
+        process: None,
+    };
+    let spec = TaskSpec {
+        hostname: task.to_string(),
+        task,
+        epoch: 0,
+        layers: Vec::new(),
+        argv: vec!["/missing".to_owned()],
+        env: Vec::new(),
+        user: String::new(),
+        workdir: String::new(),
+        tmpfs: Vec::new(),
+        volumes: Vec::new(),
+        host_folders: Vec::new(),
+        host_network: false,
+        sandbox: Sandbox::Restricted,
+        writable: false,
+        options: Options::default(),
+        limits: Limits::default(),
+        secrets: Vec::new(),
+        stop_signal: 0,
+        stop_grace_ms: 0,
+        network: None,
+    };
+    Assignment {
+        spec,
+        record,
+        layers: vec![format!("{NAME}/root")],
+        writable_layer: None,
+        offers: Vec::new(),
+    }
+}
+
+fn clean_up(directory: &Path, cgroups: &Groups) -> io::Result<()> {
+    clock::retry(CHECK_TIMEOUT, "the cgroup still has processes", || {
+        cgroups.kill()?;
+        cgroups.remove()
+    })?;
+    place::remove_all(directory)
+}
+
+/// Suggests a fix from the failed step and from the file systems of the root and of the state directory.
+fn suggest_fix(failure: &str, mountinfo: &str, state: &Path) -> String {
+    let data_file_system = file_system_type(mountinfo, state).unwrap_or("an unknown file system");
+    let fix = if file_system_type(mountinfo, Path::new("/")) == Some("rootfs") {
+        "the root file system is an initramfs, which pivot_root rejects: use switch_root to move to a disk or a tmpfs".to_owned()
+    } else if failure.contains("No such device") {
+        "the kernel may lack overlayfs: run 'modprobe overlay'".to_owned()
+    } else if failure.contains("map the ids of a layer") || data_file_system == "overlay" {
+        format!(
+            "the data directory is on {data_file_system}, which cannot hold image layers on this kernel: move it to ext4, XFS or Btrfs"
+        )
+    } else {
+        "check that the host has Linux 6.1 or later, free disk space, user namespaces and writable cgroups"
+            .to_owned()
+    };
+    format!("{fix}, then restart the worker")
+}
+
+/// Returns the type of the innermost mount that contains `path`.
+fn file_system_type<'a>(mountinfo: &'a str, path: &Path) -> Option<&'a str> {
+    let mounts = mountinfo.lines().filter_map(|line| {
+        let (mount, file_system) = line.split_once(" - ")?;
+        let mount_point = mount.split(' ').nth(4)?.replace("\\040", " ");
+        let kind = file_system.split(' ').next()?;
+        path.starts_with(&mount_point)
+            .then_some((mount_point.len(), kind))
+    });
+    mounts.max_by_key(|(length, _)| *length).map(|(_, kind)| kind)
+}
