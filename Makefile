@@ -11,7 +11,7 @@ PROGRAMS := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-pr
 # Named one by one: built together with the simulator, they would have its features too, like a clock that can be paused.
 PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-launcher
 
-.PHONY: all setup test test-interop test-rotation chaos soak planted fuzz demo compose-image compose-test lint bench bench-log clean
+.PHONY: all setup test test-kernels test-interop test-rotation chaos soak planted fuzz demo compose-image compose-test lint bench bench-log clean
 
 # Builds are in a folder named after the machine's kind; this puts the programs of one where people look for them.
 define link
@@ -31,7 +31,14 @@ setup:
 
 test: setup
 	@bash scripts/setup.sh networks
+	@bash scripts/setup.sh guest
 	bash scripts/test.sh
+
+# Runs all of the launcher's integration tests in QEMU guests with Debian's 6.1 and 6.12 kernels. It needs root on amd64.
+test-kernels: setup
+	@bash scripts/setup.sh guest
+	bash tests/guest/kernel.sh 6.1
+	bash tests/guest/kernel.sh 6.12
 
 # The speed of a real cluster, beside Debian's etcd. ONLY=write,kill measures some parts, QUICK=1 does it with few
 # repetitions, FORMAT=json prints JSON, which is kept in any case; FOLDER is on the disk to measure.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs what the build needs and a Rust toolchain does not bring: libseccomp's static archive, and a C compiler. With
 # `networks` also what tests take: `ip` and `nft`, which make and cut the networks of chaos runs, and `newuidmap`, for clusters of a plain
-# user. With `demo` what the tour takes.
+# user. With `demo` what the tour takes. With `guest` it installs QEMU and the tools that tests/guest/kernel.sh needs.
 set -eu
 
 fail() { printf 'setup: %s\n' "$1" >&2; exit 1; }
@@ -20,6 +20,13 @@ if [ "${1:-}" = networks ] && [ "$(id -u)" = 0 ]; then # without root there are 
     command -v ip >/dev/null || missing+=(iproute2)
     command -v nft >/dev/null || missing+=(nftables)
     command -v newuidmap >/dev/null || missing+=(uidmap)
+fi
+if [ "${1:-}" = guest ] && [ "$(id -u)" = 0 ] && [ "$(uname -m)" = x86_64 ]; then # other hosts skip the guest tests
+    PATH=$PATH:/usr/sbin:/sbin
+    for tool in qemu-system-x86_64:qemu-system-x86 cpio:cpio depmod:kmod xz:xz-utils strip:binutils mke2fs:e2fsprogs \
+        newuidmap:uidmap; do
+        command -v "${tool%:*}" >/dev/null || missing+=("${tool#*:}")
+    done
 fi
 if [ "${1:-}" = demo ]; then
     command -v curl >/dev/null || missing+=(curl)

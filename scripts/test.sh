@@ -24,4 +24,6 @@ failed=0
 (cd tests && "$e2e") || failed=1
 wait
 "${others[@]}" --no-fail-fast || failed=1
+# The guest runs last, so that its emulated CPU does not compete with the other tests.
+bash tests/guest/kernel.sh 6.1 --quick || failed=1
 exit "$failed"

@@ -18,5 +18,9 @@ add() {
 add /etc/passwd "bulkhead-test:x:$user:$user::/:/bin/sh"
 add /etc/subuid "bulkhead-test:$first:65536"
 add /etc/subgid "bulkhead-test:$first:65536"
-for group in $GROUPS_OF_USER; do echo $$ >"$group/cgroup.procs"; done
+for group in $GROUPS_OF_USER; do
+    # On cgroup v2, an earlier launcher has enabled controllers in this cgroup, so only its leaf accepts processes.
+    [ ! -d "$group/launcher" ] || group=$group/launcher
+    echo $$ >"$group/cgroup.procs"
+done
 exec setpriv --reuid "$user" --regid "$user" --clear-groups "$@"

@@ -60,6 +60,7 @@ create_initramfs_tree() {
         [ -e "$root/bin/$name" ] || ln -s busybox "$root/bin/$name"
     done
     : >"$root/modules/order"
+    [ $# != 0 ] || return 0
     modprobe -d "$kernel_dir" -S "$kernel_release" --show-depends -a "$@" |
         awk '$1 == "insmod" && !seen[$2]++ {print $2}' |
         while read -r file; do

@@ -22,7 +22,8 @@ use std::path::Path;
 use std::time::Duration;
 
 const USAGE: &str = "usage: bulkhead-probe serve [--port N] | echo | call NAME:PORT[/PATH]... | inspect | syscalls | env | copy | show PATH... | exit CODE | crash |
-       keep FOLDER [WORD] | deep FOLDER LEVELS | dial ABSTRACT-SOCKET | sleep [SECONDS] | hog-memory | fork-bomb | log LINES | lines LENGTH COUNT | reopen | ignore-term";
+       keep FOLDER [WORD] | deep FOLDER LEVELS | dial ABSTRACT-SOCKET | sleep [SECONDS] | hog-memory | fork-bomb | log LINES | lines LENGTH COUNT | reopen | ignore-term |
+       threads COUNT | replace-directory PATH";
 
 fn main() {
     // Before anything else is opened: what was there at the first instruction.
@@ -75,6 +76,8 @@ fn main() {
             println!("ready");
             std::thread::sleep(Duration::from_secs(3_600));
         }
+        Some("threads") => run_threads(number(2, 1)),
+        Some("replace-directory") => replace_directory(Path::new(&text(2))),
         Some("hog-memory") => hog_memory(),
         Some("fork-bomb") => calls::fork_bomb(),
         Some("log") => {
@@ -105,6 +108,23 @@ fn main() {
             std::process::exit(2)
         }
     }
+}
+
+/// Starts `count` threads and waits for them.
+fn run_threads(count: u64) {
+    let threads: Vec<_> = (0..count).map(|_| std::thread::spawn(|| ())).collect();
+    for thread in threads {
+        thread.join().expect("an empty thread does not panic");
+    }
+    println!("process {} ran {count} threads", std::process::id());
+}
+
+/// Removes a directory recursively, creates it again and prints the number of its entries.
+fn replace_directory(path: &Path) {
+    std::fs::remove_dir_all(path).expect("remove the directory");
+    std::fs::create_dir(path).expect("create the directory");
+    let entries = std::fs::read_dir(path).expect("list the directory");
+    println!("{} entries", entries.count());
 }
 
 /// Touches ever more memory, until something stops it.

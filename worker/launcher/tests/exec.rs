@@ -155,6 +155,11 @@ fn it_is_in_the_network_of_its_task_whatever_it_asks_for() {
     UnixStream::connect_addr(&address).unwrap();
     let mut task = node.spec("with", vec![Layer::scratch()], &["sleep"]);
     task.host_network = true;
+    if node.facts().landlock_abi < support::LANDLOCK_ABI_WITH_SCOPES {
+        let error = node.start_task(&task).unwrap_err();
+        assert!(error.message.contains("does not offer its network"), "{error}");
+        return;
+    }
     node.start_task(&task).unwrap();
     for asked in [true, false] {
         task.host_network = asked;

@@ -162,8 +162,12 @@ fn three_capabilities_are_enough_for_the_launcher() {
     drop(node);
     // A killed process leaves its group when the kernel is done with it, shortly after its end was seen.
     let deadline = Instant::now() + Duration::from_secs(10);
-    for place in places {
-        while let Err(error) = std::fs::remove_dir(place) {
+    // On cgroup v2 the launcher moves itself into a leaf.
+    let cgroups = places
+        .into_iter()
+        .flat_map(|place| [place.join("launcher"), place.clone()]);
+    for place in cgroups.filter(|cgroup| cgroup.exists()) {
+        while let Err(error) = std::fs::remove_dir(&place) {
             let busy = error.kind() == std::io::ErrorKind::ResourceBusy;
             assert!(busy && Instant::now() < deadline, "{}: {error}", place.display());
             std::thread::yield_now();

@@ -494,6 +494,11 @@ fn devices_and_the_network_of_the_host_are_for_those_who_ask_where_they_are_offe
 
     let mut spec = node.spec("beside", vec![Layer::scratch()], &["inspect"]);
     spec.host_network = true;
+    if node.facts().landlock_abi < support::LANDLOCK_ABI_WITH_SCOPES {
+        let error = node.start_task(&spec).unwrap_err();
+        assert!(error.message.contains("does not offer its network"), "{error}");
+        return;
+    }
     let seen = node.inspect_inside(&spec);
     let mut own: Vec<String> = fs::read_dir("/sys/class/net")
         .unwrap()

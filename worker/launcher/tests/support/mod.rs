@@ -11,8 +11,8 @@ pub mod plain;
 use bulkhead_launcher::connection::Connection;
 use bulkhead_launcher::log_file::{Decoder, Stream};
 use bulkhead_launcher::message::{
-    Compression, DiffId, Envelope, Event, ExitRecord, FromLauncher, LayerRecord, Limits, Refusal, Reply,
-    Request, SecretFile, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus, UnpackLayer,
+    Compression, DiffId, Envelope, Event, ExitRecord, FromLauncher, LayerRecord, Limits, NodeFacts, Refusal,
+    Reply, Request, SecretFile, TaskId, TaskSignal, TaskSpec, TaskState, TaskStatus, UnpackLayer,
 };
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketType, accept, bind, listen, socket};
@@ -28,6 +28,15 @@ use std::sync::OnceLock;
 
 /// A worker's user that no other test's worker has need not exist; they share no folder.
 const WORKER_UID: u32 = 0x6fff_fe00;
+
+/// Before this version (Linux 6.12), Landlock cannot hide the host's abstract sockets, so no task gets the host's network.
+pub const LANDLOCK_ABI_WITH_SCOPES: u32 = 6;
+
+/// A launcher that is silent for this long hangs. The limit also holds on an emulated CPU of a busy host.
+const HANG_TIMEOUT: Timespec = Timespec {
+    tv_sec: 300,
+    tv_nsec: 0,
+};
 
 /// What the worker's user is outside.
 pub fn worker_uid() -> u32 {
@@ -68,6 +77,10 @@ pub fn probe() -> Vec<u8> {
 
 /// Builds something that cargo did not build along, in this program's own profile.
 pub fn cargo_build(what: &[&str]) {
+    // The guest of tests/guest/kernel.sh has the binaries, but no cargo.
+    if std::env::var_os("BULKHEAD_TEST_PREBUILT").is_some() {
+        return;
+    }
     let profile: &[&str] = if cfg!(debug_assertions) {
         &[]
     } else {
@@ -251,13 +264,9 @@ impl Node {
     }
 
     fn receive(&mut self) {
-        let timeout = Timespec {
-            tv_sec: 60,
-            tv_nsec: 0,
-        };
         let ready = poll(
             &mut [PollFd::new(&self.connection, PollFlags::IN)],
-            Some(&timeout),
+            Some(&HANG_TIMEOUT),
         )
         .unwrap();
         assert_eq!(ready, 1, "the launcher says something");
@@ -445,6 +454,13 @@ impl Node {
         .map(|_| ())
     }
 
+    pub fn facts(&mut self) -> NodeFacts {
+        match self.ask(Request::Probe).unwrap().0 {
+            Reply::Node(facts) => facts,
+            other => panic!("unexpected {other:?}"),
+        }
+    }
+
     pub fn tasks(&mut self) -> Vec<TaskStatus> {
         match self.ask(Request::List { after: None }).unwrap().0 {
             Reply::Tasks { tasks, more: false } => tasks,
@@ -570,14 +586,10 @@ fn listen_for_worker(folder: &Path) -> OwnedFd {
 }
 
 fn accept_worker(listener: &OwnedFd) -> (Connection, Vec<String>) {
-    let timeout = Timespec {
-        tv_sec: 20,
-        tv_nsec: 0,
-    };
-    let ready = poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&timeout)).unwrap();
+    let ready = poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&HANG_TIMEOUT)).unwrap();
     assert_eq!(ready, 1, "the launcher starts its worker");
     let test = accept(listener).unwrap();
-    poll(&mut [PollFd::new(&test, PollFlags::IN)], Some(&timeout)).unwrap();
+    poll(&mut [PollFd::new(&test, PollFlags::IN)], Some(&HANG_TIMEOUT)).unwrap();
     let (arguments, descriptors) = Connection::from_descriptor(test)
         .unwrap()
         .receive()

@@ -1,0 +1,91 @@
+#!/usr/bin/env bash
+# Runs the launcher's integration tests in a QEMU guest with a Debian kernel, cgroup v2, an ext4 disk and no network device.
+#
+# Usage: kernel.sh 6.1|6.12 [--quick | 'SUITE [FILTER...]'...]
+#
+# SUITE is the name of a file in worker/launcher/tests. The default is every test. `make test` uses --quick.
+# The guest's console log is target/guest/kernel-VERSION.log.
+set -euo pipefail
+# shellcheck source=tests/guest/lib.sh
+. "$(dirname "$0")/lib.sh"
+cd "$repository"
+
+# The CPU is emulated, so --quick selects the tests that depend most on the kernel version and on cgroup v2.
+QUICK_TESTS=(
+    "kernel"
+    "sandbox the_first_instruction every_dangerous_system_call secrets_are_files a_memory_hog a_task_calls"
+    "exec it_ends_with_its_listener"
+    "volumes a_volume_with_a_size"
+    "restart a_task_survives"
+)
+# This limit only stops a guest that hangs. It is far above the duration on a busy host.
+GUEST_TIMEOUT_SECONDS=3600
+# The tests and the launcher run these tools. BusyBox either lacks them or lacks their options.
+HOST_TOOLS=(dash mke2fs mount newgidmap newuidmap setpriv umount unshare)
+
+fail() { printf 'kernel.sh: %s\n' "$*" >&2; exit 1; }
+
+version=${1:?usage: kernel.sh 6.1|6.12 [--quick | \'SUITE [FILTER...]\'...]}
+shift
+if [ "$(id -u)" != 0 ] || [ "$(uname -m)" != x86_64 ]; then
+    echo "SKIPPED: the tests on Linux $version need root on an amd64 host" >&2
+    exit 0
+fi
+for tool in qemu-system-x86_64 cpio depmod xz strip "${HOST_TOOLS[@]}"; do
+    command -v "$tool" >/dev/null || fail "$tool is not installed: run 'bash scripts/setup.sh guest'"
+done
+
+selection=("$@")
+[ "${1:-}" != --quick ] || selection=("${QUICK_TESTS[@]}")
+[ $# != 0 ] || mapfile -t selection < <(basename -s .rs worker/launcher/tests/*.rs)
+
+fetch_kernel "$version"
+umask 022
+work=$(mktemp -d "$GUEST_CACHE/run.XXXXXX")
+trap 'rm -rf "$work"' EXIT
+root=$work/root
+log=$GUEST_CACHE/kernel-$version.log
+
+targets=(--bin bulkhead-launcher --bin bulkhead-probe --example hand_over --test kernel)
+for line in "${selection[@]}"; do targets+=(--test "${line%% *}"); done
+cargo build --locked --workspace "${targets[@]}" --message-format json-render-diagnostics >"$work/build.json"
+
+# The tests contain absolute paths, so each file has the same path in the guest as on the host.
+create_initramfs_tree "$root"
+mkdir -p "$root/suites" "$root$repository/worker/launcher"
+install -D tests/as-plain-user.sh "$root$repository/tests/as-plain-user.sh"
+while read -r binary; do
+    install -D -s "$binary" "$root$binary"
+    name=$(basename "$binary")
+    [[ $binary != */deps/* ]] || ln -s "$binary" "$root/suites/${name%-*}"
+done < <(sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' "$work/build.json")
+for tool in "${HOST_TOOLS[@]}"; do
+    path=$(command -v "$tool")
+    cp --remove-destination --preserve=mode "$path" "$root/bin/$tool"
+    for library in $(ldd "$path" | grep -o '/[^ ]*'); do install -D "$library" "$root$library"; done
+done
+ln -sf dash "$root/bin/sh"
+echo 'root:x:0:0::/:/bin/sh' >"$root/etc/passwd"
+chmod 1777 "$root/tmp"
+printf '%s\n' "${selection[@]}" >"$root/selection"
+install tests/guest/kernel-init "$root/init"
+mke2fs -q -t ext4 -O ^has_journal -d "$root" "$work/disk" 8G >/dev/null
+
+create_initramfs_tree "$work/initramfs" virtio_pci virtio_blk virtio_rng overlay loop xts ecb cts sha512_generic
+install tests/guest/kernel-init "$work/initramfs/init"
+pack_initramfs "$work/initramfs" "$work/initrd"
+
+# no_timer_check: the kernel's timer test at boot can panic when the host is busy.
+timeout --foreground "$GUEST_TIMEOUT_SECONDS" qemu-system-x86_64 -nodefaults -display none -no-reboot -nic none \
+    -machine q35 -accel tcg -cpu qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt -smp 1 -m 1024 \
+    -kernel "$vmlinuz" -initrd "$work/initrd" -serial "file:$log" -device virtio-rng-pci \
+    -drive "file=$work/disk,format=raw,if=virtio,cache=unsafe" \
+    -append "console=ttyS0 loglevel=3 panic=-1 no_timer_check nowatchdog mitigations=off cryptomgr.notests" </dev/null ||
+    { cat "$log"; fail "QEMU failed, or the guest did not power off within $GUEST_TIMEOUT_SECONDS seconds"; }
+
+# Only the guest's last message counts as success, so a kernel panic or an early exit fails the run.
+if ! grep -aq '^guest: all tests passed' "$log"; then
+    cat "$log"
+    fail "the tests failed on Linux $kernel_release; the log is $log"
+fi
+grep -aE '^(guest: |test )' "$log"

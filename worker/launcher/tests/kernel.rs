@@ -1,0 +1,128 @@
+//! Behavior that depends on the kernel version. `tests/guest/kernel.sh` also runs these tests on Linux 6.1.
+#![allow(clippy::unwrap_used, reason = "a test fails when a step fails")]
+
+mod support;
+
+use bulkhead_launcher::message::{ExitCause, Sandbox, TaskSpec};
+use std::fs;
+use support::{Layer, Node, is_root, plain};
+
+#[test]
+fn rootless_launcher_passes_the_same_tests() {
+    plain::repeat(&[
+        "main_process_creates_threads",
+        "sandbox_check_passes_and_leaves_nothing",
+        "writable_root_allows_replacing_an_image_directory",
+    ]);
+}
+
+#[test]
+fn main_process_creates_threads() {
+    if !is_root() {
+        return;
+    }
+    let mut node = Node::start();
+    let spec = node.spec("threads", vec![Layer::scratch()], &["threads", "4"]);
+    let (exit, output, error) = node.run(&spec);
+    assert_eq!(exit.cause, ExitCause::Code(0), "{error}");
+    assert_eq!(output, "process 1 ran 4 threads\n");
+}
+
+fn writable_spec(node: &mut Node, arguments: &[&str]) -> TaskSpec {
+    let image = Layer::scratch().file("cache/nested/file", b"content", 0o644);
+    TaskSpec {
+        sandbox: Sandbox::Baseline,
+        writable: true,
+        ..node.spec("writable", vec![image], arguments)
+    }
+}
+
+#[test]
+fn writable_root_allows_replacing_an_image_directory() {
+    if !is_root() {
+        return;
+    }
+    let mut node = Node::start();
+    let mut spec = writable_spec(&mut node, &["replace-directory", "/cache"]);
+    for (name, memory_bytes) in [("large", 1 << 40), ("small", 8 << 20)] {
+        spec.task = support::task(name);
+        spec.limits.memory_bytes = memory_bytes;
+        let (exit, output, error) = node.run(&spec);
+        assert_eq!(exit.cause, ExitCause::Code(0), "{error}");
+        assert_eq!(output, "0 entries\n");
+        node.remove(&spec.task).unwrap();
+    }
+    // The launcher removes a layer that is stored in a volume in the background.
+    let volumes = node.data().join("launcher/volumes");
+    while fs::read_dir(&volumes).unwrap().next().is_some() {
+        node.tasks();
+    }
+}
+
+#[test]
+fn writable_root_is_limited_to_half_of_the_memory_limit() {
+    if !is_root() {
+        return;
+    }
+    let mut node = Node::start();
+    let facts = node.facts();
+    if !facts.tmpfs_xattrs && !facts.volume_sizes {
+        eprintln!("SKIPPED: this host cannot limit the size of a writable layer");
+        return;
+    }
+    let mut spec = writable_spec(&mut node, &["fill", "/large"]);
+    spec.limits.memory_bytes = 32 << 20;
+    let (exit, output, error) = node.run(&spec);
+    assert!(error.contains("No space left"), "{exit:?} {error}");
+    let written_bytes: u64 = output.trim().parse().unwrap();
+    assert!((12 << 20..=16 << 20).contains(&written_bytes), "{written_bytes}");
+}
+
+#[test]
+fn supervisor_has_a_process_name() {
+    if !is_root() {
+        return;
+    }
+    let mut node = Node::start();
+    let spec = node.spec("named", vec![Layer::scratch()], &["sleep"]);
+    let pid = node.start_task(&spec).unwrap().pid;
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let parent = status.lines().find_map(|line| line.strip_prefix("PPid:\t"));
+    let name = fs::read_to_string(format!("/proc/{}/comm", parent.unwrap())).unwrap();
+    // The kernel keeps the first 15 bytes of a name.
+    assert_eq!(name, "bulkhead-superv\n");
+}
+
+#[test]
+fn sandbox_check_passes_and_leaves_nothing() {
+    if !is_root() {
+        return;
+    }
+    // Dropping the node checks that no cgroup remains.
+    let mut node = Node::start();
+    assert_eq!(node.facts().sandbox_error, None);
+    assert_eq!(node.tasks(), []);
+    assert!(!node.data().join("launcher/sandbox.check").exists());
+}
+
+#[test]
+fn sandbox_check_reports_a_data_directory_without_id_mapped_mounts() {
+    if !is_root() {
+        return;
+    }
+    // No kernel supports id-mapped mounts of ramfs. $3 is the value of --data.
+    let script = r#"mkdir "$3/launcher" && mount -t ramfs -o mode=700 ramfs "$3/launcher" && exec "$@""#;
+    let mut node = Node::start_with(&["unshare", "--mount", "sh", "-c", script, "sh"]);
+    // The launcher's directories are visible only in its mount namespace, and dropping the node lists this one.
+    fs::create_dir(node.data().join("launcher/tasks")).unwrap();
+    let error = node.facts().sandbox_error.expect("the check fails");
+    assert!(error.contains("the data directory is on ramfs"), "{error}");
+    assert!(error.contains("move it to ext4"), "{error}");
+}
+
+#[test]
+#[ignore = "the root must be an initramfs; tests/guest/kernel-init runs this test"]
+fn sandbox_check_reports_a_root_on_an_initramfs() {
+    let error = Node::start().facts().sandbox_error.expect("the check fails");
+    assert!(error.contains("the root file system is an initramfs"), "{error}");
+}
