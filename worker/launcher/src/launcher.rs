@@ -7,10 +7,11 @@ use crate::program::{Child, DATA, Program};
 use crate::reconcile::reconcile;
 use crate::role::Roles;
 use crate::rootless::{self, Power};
-use crate::sandbox::cgroup::{Groups, Hierarchy, discover};
+use crate::sandbox::cgroup::{Groups, Hierarchy, discover, prepare_leaves};
 use crate::sandbox::mounts::leave_mounts;
 use crate::sandbox::options::set_limit;
 use crate::server::Server;
+use crate::task_cgroup::OWN_CGROUPS;
 use crate::tasks::{TaskFolders, TaskRecord, boot_id};
 use crate::volumes::Volumes;
 use crate::{forget, node, offers, place, sandbox_check};
@@ -55,6 +56,12 @@ pub struct Options {
     /// there
     #[arg(long, value_name = "FILE", default_value = "/etc/bulkhead/offers")]
     offers: PathBuf,
+    /// Run tasks, their supervisors and the proxy in the cgroup that --hold-cgroup wrote to this file [default: the launcher's cgroup]
+    #[arg(long, value_name = "FILE")]
+    task_cgroup: Option<PathBuf>,
+    /// Do not run a worker; write this process's cgroup to the file for --task-cgroup, and stop all tasks on SIGTERM
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["task_cgroup", "forget", "delete"])]
+    pub hold_cgroup: Option<PathBuf>,
     /// Do not run; kill and remove all tasks that an earlier launcher left in this data folder
     #[arg(long)]
     pub forget: bool,
@@ -164,7 +171,12 @@ fn open_server(options: &Options, data: &Path, power: Power) -> anyhow::Result<S
     let records = folders.load().context("could not read the tasks' records")?;
     let layers = Layers::open(state.join("layers")).context("could not open the layers")?;
     let volumes = Volumes::open(state.join("volumes")).context("could not open the volumes")?;
-    let hierarchies = find_cgroups(power)?;
+    let cgroup_file = options.task_cgroup.as_deref();
+    let hierarchies = find_cgroups(cgroup_file.unwrap_or(Path::new(OWN_CGROUPS)), power)?;
+    let supervisor_cgroups = match cgroup_file {
+        Some(_) => prepare_leaves(&hierarchies).context("could not prepare the cgroup of the tasks")?,
+        None => Vec::new(),
+    };
     let cgroups = Groups::prepare(&hierarchies, &group_name(data));
     let cgroups = cgroups.context("could not make control groups")?;
     forget::remember_groups(&state, &cgroups).context("could not record the control groups")?;
@@ -180,6 +192,7 @@ fn open_server(options: &Options, data: &Path, power: Power) -> anyhow::Result<S
         layers,
         volumes,
         cgroups,
+        supervisor_cgroups,
         ids,
         boot_id: boot_id()?,
         tasks: BTreeMap::new(),
@@ -202,12 +215,14 @@ fn claim_ids(data: &Path, records: &[TaskRecord]) -> std::io::Result<IdRanges> {
     IdRanges::open(Path::new(CLAIMS), data, &in_use, taken)
 }
 
-/// Finds this process's control groups. Those that a plain user was not given are left out. In a container they are mounted read-only:
+/// Finds the cgroups that `cgroup_file` lists. Those that a plain user was not given are left out. In a container they are mounted read-only:
 /// then they are made writable in a mount namespace of the launcher's own, where only the container's own part is visible.
-fn find_cgroups(power: Power) -> anyhow::Result<Vec<Hierarchy>> {
+pub(crate) fn find_cgroups(cgroup_file: &Path, power: Power) -> anyhow::Result<Vec<Hierarchy>> {
     let controllers = |own: &Path| fs::read_to_string(own.join("cgroup.controllers")).unwrap_or_default();
     let mountinfo = fs::read_to_string("/proc/self/mountinfo")?;
-    let mut found = discover(&fs::read_to_string("/proc/self/cgroup")?, &mountinfo, controllers);
+    let membership = fs::read_to_string(cgroup_file)
+        .with_context(|| format!("could not read {}", cgroup_file.display()))?;
+    let mut found = discover(&membership, &mountinfo, controllers);
     if power == Power::Namespace {
         let writable = |path: &Path| access(path, Access::WRITE_OK).is_ok();
         found.retain(|one| writable(&one.own) && writable(&one.own.join("cgroup.procs")));

@@ -22,6 +22,8 @@ pub mod launcher;
 #[doc(hidden)]
 pub mod role;
 #[doc(hidden)]
+pub mod task_cgroup;
+#[doc(hidden)]
 pub mod unpack;
 
 mod archive;
@@ -42,6 +44,7 @@ mod sandbox_check;
 mod server;
 mod spec;
 mod supervisor;
+mod systemd;
 mod tasks;
 mod volumes;
 

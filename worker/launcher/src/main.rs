@@ -4,7 +4,7 @@
 
 use bulkhead_launcher::forget::forget;
 use bulkhead_launcher::launcher::{Options, run};
-use bulkhead_launcher::role;
+use bulkhead_launcher::{role, task_cgroup};
 use clap::Parser;
 use std::process::ExitCode;
 use tracing_subscriber::EnvFilter;
@@ -30,6 +30,9 @@ fn launcher() -> anyhow::Result<()> {
         .with_writer(std::io::stderr)
         .with_env_filter(EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into()))
         .init();
+    if let Some(cgroup_file) = &options.hold_cgroup {
+        return task_cgroup::hold(cgroup_file);
+    }
     match options.forget || options.delete {
         true => forget(&options.data, options.worker_uid, options.delete),
         false => run(&options),

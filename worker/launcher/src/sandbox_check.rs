@@ -122,6 +122,7 @@ fn assignment(server: &Server, cgroups: &Groups) -> Assignment {
         record,
         layers: vec![format!("{NAME}/root")],
         writable_layer: None,
+        supervisor_cgroups: server.supervisor_cgroups.clone(),
         offers: Vec::new(),
     }
 }

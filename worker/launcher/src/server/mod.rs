@@ -32,6 +32,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// Tasks on one node: what the id ranges and the worker's lists hold.
@@ -100,6 +101,8 @@ pub(crate) struct Server {
     pub(crate) layers: Layers,
     pub(crate) volumes: Volumes,
     pub(crate) cgroups: Groups,
+    /// The cgroups that supervisors move to. Empty if they stay in the cgroups of the launcher.
+    pub(crate) supervisor_cgroups: Vec<PathBuf>,
     /// None where all tasks have the one that is the launcher's.
     pub(crate) ids: Option<IdRanges>,
     pub(crate) boot_id: String,
@@ -196,7 +199,11 @@ impl Server {
             return Err(Refusal::invalid("only the worker may make this request"));
         }
         match request {
-            Request::Probe => Ok(Some(Reply::Node(self.facts.clone()))),
+            Request::Probe => {
+                // The worker sends this request first, after it has opened its local socket.
+                crate::systemd::notify_ready();
+                Ok(Some(Reply::Node(self.facts.clone())))
+            }
             Request::UnpackLayer(layer) => self.unpack_layer(asker, layer, descriptors.into_iter().next()),
             Request::RemoveLayer { diff_id } => self.remove_layer(asker, diff_id),
             Request::RemoveVolume { volume } => self.remove_volume(asker, &volume),

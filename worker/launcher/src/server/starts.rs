@@ -108,6 +108,7 @@ impl Server {
             layers,
             writable_layer,
             offers: self.facts.offers.clone(),
+            supervisor_cgroups: self.supervisor_cgroups.clone(),
         };
         let roles = &self.roles;
         let label = Some(record.task.as_str());

@@ -12,7 +12,7 @@ use crate::disk::Disk;
 use crate::log_file::LogWriter;
 use crate::message::{Refusal, TaskSpec};
 use crate::role::next;
-use crate::sandbox::cgroup::{Groups, counter};
+use crate::sandbox::cgroup::{Groups, counter, move_process};
 use crate::sandbox::confine::run_task;
 use crate::sandbox::mounts::{Owner, Stage};
 use crate::sandbox::namespaces;
@@ -93,6 +93,8 @@ pub(crate) fn run(channel: Connection) -> io::Result<()> {
 /// The order matters: see each step. Everything that needs the host's tree is opened before it is left.
 fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor, Refusal> {
     let Assignment { spec, record, .. } = &assignment;
+    move_process(std::process::id(), &assignment.supervisor_cgroups)
+        .step("move its supervisor into the cgroup of the tasks")?;
     let mut descriptors = descriptors.into_iter();
     let (state, folder) = (next(&mut descriptors)?, next(&mut descriptors)?);
     let task_filters = Filters::read(next(&mut descriptors)?)?;

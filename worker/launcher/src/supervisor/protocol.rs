@@ -5,6 +5,7 @@ use crate::message::{ExitRecord, Offer, Refusal, Reply, TaskSpec};
 use crate::sandbox::mounts::WritableLayer;
 use crate::tasks::TaskRecord;
 use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
 
 /// A task with what the launcher decided about it. Beside it: the launcher's state folder, the task's folder, the task's filters, the
 /// supervisor's own, the stream of secrets if there are any, and the file systems of volumes with a size.
@@ -20,6 +21,8 @@ pub(crate) struct Assignment {
     pub writable_layer: Option<WritableLayer>,
     /// What the host offers of its own.
     pub offers: Vec<Offer>,
+    /// The cgroups that the supervisor moves itself to.
+    pub supervisor_cgroups: Vec<PathBuf>,
 }
 
 /// From the supervisor.

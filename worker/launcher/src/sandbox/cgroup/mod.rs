@@ -26,6 +26,9 @@ use settings::settings;
 /// Where programs look for their limits, from the root.
 const SHOWN_AT: &str = "sys/fs/cgroup";
 
+/// The child of a delegated v2 cgroup that contains the processes that belong to no task.
+const LEAF: &str = "launcher";
+
 /// Which interface a hierarchy speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Version {
@@ -263,6 +266,27 @@ pub(crate) fn counter(text: &str, name: &str) -> u64 {
     text.lines().find_map(value).unwrap_or(0)
 }
 
+/// Returns, for each hierarchy, the cgroup for processes that belong to no task.
+///
+/// In cgroup v2, a cgroup that enables controllers for its children cannot contain processes, so they move to a leaf.
+pub(crate) fn prepare_leaves(hierarchies: &[Hierarchy]) -> io::Result<Vec<PathBuf>> {
+    let prepare_leaf = |hierarchy: &Hierarchy| {
+        if hierarchy.version == Version::V1 || hierarchy.controllers.is_empty() {
+            return Ok(hierarchy.own.clone());
+        }
+        let leaf = delegate(hierarchy)?.join(LEAF);
+        make(&leaf)?;
+        Ok(leaf)
+    };
+    hierarchies.iter().map(prepare_leaf).collect()
+}
+
+/// Moves a process into each of the cgroups.
+pub(crate) fn move_process(pid: u32, cgroups: &[PathBuf]) -> io::Result<()> {
+    let move_into = |cgroup: &PathBuf| fs::write(cgroup.join("cgroup.procs"), pid.to_string());
+    cgroups.iter().try_for_each(move_into)
+}
+
 /// Makes a launcher's part of one hierarchy.
 fn place(one: &Hierarchy, name: &str) -> io::Result<PathBuf> {
     let enforces = one.version == Version::V2 && !one.controllers.is_empty();
@@ -308,11 +332,11 @@ fn enable(folder: &Path, controllers: &[String]) -> io::Result<()> {
 fn delegate(one: &Hierarchy) -> io::Result<PathBuf> {
     // Started again by a launcher that had moved to its leaf: the delegated group is the one above.
     let own = match one.own.file_name() {
-        Some(name) if name == "launcher" => one.own.parent().unwrap_or(&one.own).to_owned(),
+        Some(name) if name == LEAF => one.own.parent().unwrap_or(&one.own).to_owned(),
         _ => one.own.clone(),
     };
     if own != one.mount || own.join("cgroup.type").exists() {
-        let leaf = own.join("launcher");
+        let leaf = own.join(LEAF);
         make(&leaf)?;
         for pid in fs::read_to_string(own.join("cgroup.procs"))?.lines() {
             fs::write(leaf.join("cgroup.procs"), pid)?;
@@ -361,6 +385,27 @@ mod tests {
         fs::write(own.join("bulkhead-0/t1/cgroup.kill"), "").expect("kill file");
         assert!(!task.kill().expect("kill"));
         assert_eq!(read("bulkhead-0/t1/cgroup.kill"), "1");
+    }
+
+    #[test]
+    fn supervisors_use_a_leaf_only_where_v2_controllers_are_enabled() {
+        let tree = tempfile::tempdir().expect("directory");
+        let unit = tree.path().join("bulkhead-tasks.service");
+        fs::create_dir(&unit).expect("cgroup");
+        fs::write(unit.join("cgroup.procs"), "").expect("procs");
+        for (version, controllers, expected) in [
+            (Version::V1, vec!["memory".to_owned()], unit.clone()),
+            (Version::V2, vec![], unit.clone()),
+            (Version::V2, vec!["memory".to_owned()], unit.join(LEAF)),
+        ] {
+            let hierarchy = Hierarchy {
+                version,
+                controllers,
+                mount: tree.path().to_owned(),
+                own: unit.clone(),
+            };
+            assert_eq!(prepare_leaves(&[hierarchy]).expect("prepare"), [expected]);
+        }
     }
 
     #[test]

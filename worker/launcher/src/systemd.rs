@@ -1,0 +1,10 @@
+//! Notifications to the service manager (sd_notify(3)). They do nothing unless `NOTIFY_SOCKET` is set.
+
+use sd_notify::NotifyState;
+
+/// Reports that start-up is complete.
+pub(crate) fn notify_ready() {
+    if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
+        tracing::warn!(%error, "could not send the readiness notification");
+    }
+}
