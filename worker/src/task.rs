@@ -65,10 +65,11 @@ pub(crate) fn next(state: State, event: &Event) -> Option<State> {
 }
 
 /// What an exit means. A task that was asked to stop is never *failed*: most programs end by the signal, and a
-/// restart policy would otherwise bring back what an operator has just stopped.
+/// restart policy would otherwise bring back what an operator has just stopped. A task that its host stopped is not *complete* either,
+/// whatever its exit code: the managers replace it.
 fn outcome(exit: &ExitRecord, asked: bool) -> State {
     match exit.cause {
-        _ if asked => State::Shutdown,
+        _ if asked || exit.stopped_by_host => State::Shutdown,
         ExitCause::Code(0) if !exit.out_of_memory => State::Complete,
         ExitCause::Code(_) | ExitCause::Signal(_) | ExitCause::Lost => State::Failed,
     }
@@ -126,6 +127,7 @@ mod tests {
         ExitRecord {
             cause,
             out_of_memory,
+            stopped_by_host: false,
             ended_at_ms: 7,
             message: String::new(),
         }
@@ -152,6 +154,17 @@ mod tests {
                 Some(expected),
                 "{cause:?} asked={asked}"
             );
+        }
+    }
+
+    #[test]
+    fn task_stopped_by_the_host_is_shut_down_whatever_its_exit_code() {
+        for cause in [ExitCause::Code(0), ExitCause::Code(1), ExitCause::Signal(9)] {
+            let exit = ExitRecord {
+                stopped_by_host: true,
+                ..exit(cause, false)
+            };
+            assert_eq!(outcome(&exit, false), State::Shutdown, "{exit:?}");
         }
     }
 

@@ -113,6 +113,7 @@ impl Sandbox {
         let exit = ExitRecord {
             cause,
             out_of_memory: false,
+            stopped_by_host: false,
             ended_at_ms: SimClock::Turmoil.wall_millis(),
             message: String::new(),
         };

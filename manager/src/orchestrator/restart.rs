@@ -1,7 +1,8 @@
 //! Whether a task that ended gets a successor, and when.
 //!
 //! The policy is about ends of the program. A lost node and an end that the cluster asked for are none: the slot is
-//! filled again at once, whatever the policy says, and they do not count as attempts.
+//! filled again at once, whatever the policy says, and they do not count as attempts. The same holds for a task that its
+//! host stopped during a shutdown.
 
 use bulkhead_identity::seam::millis;
 use bulkhead_proto::wire::{self, DesiredState, TaskState};
@@ -25,10 +26,17 @@ pub(super) enum Next {
 pub(super) fn next(ended: &wire::Task, spec: &wire::ServiceSpec) -> Next {
     let state = ended.state();
     let policy = spec.restart.unwrap_or_default();
-    // The worker says of no other task that it shut down than one that it was asked to stop.
     let by_cluster = state == TaskState::Shutdown && ended.desired() >= DesiredState::Shutdown;
     if by_cluster || state == TaskState::Lost {
         return if policy.once { Next::Nothing } else { Next::Refill };
+    }
+    if state == TaskState::Shutdown {
+        // Its host stopped it. The delay keeps a worker that reports this repeatedly from filling the log.
+        let replacement = Next::Restart {
+            delay_ms: SHORTEST_DELAY_MS,
+            restarts: ended.restarts,
+        };
+        return if policy.once { Next::Nothing } else { replacement };
     }
     if ended.is_live() {
         return Next::Refill; // never placed: it has not ended by itself
@@ -119,7 +127,6 @@ mod tests {
             (OnFailure, Complete, Next::Nothing),
             (OnFailure, Failed, DELAY),
             (OnFailure, Rejected, DELAY),
-            (OnFailure, Shutdown, DELAY),
             (None, Complete, Next::Nothing),
             (None, Failed, Next::Nothing),
             (None, Lost, Next::Refill),
@@ -128,6 +135,21 @@ mod tests {
         }
         check(None, 0, Shutdown, true, 0, Next::Refill);
         check(None, 0, Complete, true, 0, Next::Nothing);
+    }
+
+    #[test]
+    fn task_stopped_by_its_host_is_replaced_under_any_condition_without_counting_an_attempt() {
+        for condition in [
+            RestartCondition::Any,
+            RestartCondition::OnFailure,
+            RestartCondition::None,
+        ] {
+            let replacement = Next::Restart {
+                delay_ms: SHORTEST_DELAY_MS,
+                restarts: 2,
+            };
+            check(condition, 2, TaskState::Shutdown, false, 2, replacement);
+        }
     }
 
     #[test]

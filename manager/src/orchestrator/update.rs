@@ -203,13 +203,13 @@ pub(super) fn has_failed(task: &wire::Task, spec: &wire::ServiceSpec) -> bool {
         TaskState::Complete => {
             bulkhead_proto::restart::condition(&spec.restart.unwrap_or_default()) == RestartCondition::Any
         }
-        TaskState::Shutdown => task.desired() < DesiredState::Shutdown,
         TaskState::Unspecified
         | TaskState::Pending
         | TaskState::Assigned
         | TaskState::Preparing
         | TaskState::Starting
         | TaskState::Running
+        | TaskState::Shutdown
         | TaskState::Lost => false,
     }
 }

@@ -73,7 +73,7 @@ pub struct Options {
     worker_arguments: Vec<String>,
 }
 
-/// Runs until asked to end. Tasks go on.
+/// Runs until SIGTERM or SIGINT, which leave the tasks running, or until SIGUSR1, which stops them.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     // Sockets of tasks pass through here by the hundred; a service manager allows 1,024 files unless told otherwise.
     set_limit(Resource::Nofile, u64::MAX, u64::MAX).context("could not raise the limit of open files")?;
@@ -81,7 +81,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     let (data, _lock) = open_data(&options.data)?;
     make_worker_folder(&data, options.worker_uid, power)?;
     // Children clear their masks before they execute.
-    let signals = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT]);
+    let signals = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGUSR1]);
     signals.thread_block().context("could not block signals")?;
     let signals = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
     let null = File::open("/dev/null").context("could not open /dev/null")?;

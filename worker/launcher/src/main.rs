@@ -31,7 +31,7 @@ fn launcher() -> anyhow::Result<()> {
         .with_env_filter(EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into()))
         .init();
     if let Some(cgroup_file) = &options.hold_cgroup {
-        return task_cgroup::hold(cgroup_file);
+        return task_cgroup::hold(&options.data, cgroup_file);
     }
     match options.forget || options.delete {
         true => forget(&options.data, options.worker_uid, options.delete),

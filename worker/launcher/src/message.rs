@@ -277,6 +277,8 @@ pub enum Event {
         /// How it ended.
         exit: ExitRecord,
     },
+    /// The host is shutting down. The launcher stops all tasks, and the worker must not start another.
+    HostShutdown,
 }
 
 /// Why the launcher did not do it.
@@ -689,6 +691,9 @@ pub struct ExitRecord {
     pub cause: ExitCause,
     /// Whether the kernel killed a process of it for want of memory.
     pub out_of_memory: bool,
+    /// Whether the host stopped the task, as it does when it shuts down. The exit code then says nothing about the task.
+    #[serde(default)]
+    pub stopped_by_host: bool,
     /// Milliseconds since 1970.
     pub ended_at_ms: u64,
     /// For people; names the flag to raise when a limit was the cause.

@@ -6,17 +6,20 @@
 use crate::launcher::find_cgroups;
 use crate::rootless::Power;
 use crate::sandbox::cgroup::prepare_leaves;
-use crate::{place, systemd};
+use crate::tasks::read_record;
+use crate::{clock, place, systemd};
 use anyhow::Context;
 use nix::sys::signal::{SigSet, Signal};
 use std::fs;
+use std::io;
 use std::path::Path;
 
 /// Lists the cgroups of this process.
 pub(crate) const OWN_CGROUPS: &str = "/proc/self/cgroup";
 
-/// Offers this process's cgroup to a launcher through `cgroup_file`, until SIGTERM or SIGINT arrives.
-pub fn hold(cgroup_file: &Path) -> anyhow::Result<()> {
+/// Offers this process's cgroup to a launcher through `cgroup_file`, until SIGTERM or SIGINT arrives. Then stops the tasks of the
+/// data directory and waits for them.
+pub fn hold(data: &Path, cgroup_file: &Path) -> anyhow::Result<()> {
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
     signals.thread_block().context("could not block signals")?;
     let membership = fs::read(OWN_CGROUPS).context("could not read the cgroups of this process")?;
@@ -27,5 +30,26 @@ pub fn hold(cgroup_file: &Path) -> anyhow::Result<()> {
     systemd::notify_ready();
 
     signals.wait().context("could not wait for a signal")?;
+    stop_tasks(&data.join("launcher")).context("could not stop the tasks")?;
     fs::remove_file(cgroup_file).with_context(|| format!("could not remove {}", cgroup_file.display()))
+}
+
+/// Stops all tasks concurrently. Each supervisor enforces the grace period of its task.
+fn stop_tasks(state: &Path) -> io::Result<()> {
+    // A launcher may still run and own the state directory, so this function only reads it.
+    let directories = place::if_there(fs::read_dir(state.join("tasks")))?;
+    let records = directories
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|entry| read_record(&entry.path()));
+    // A node can have more tasks than this process can have open files, so no handle is kept.
+    let stopping: Vec<_> = records
+        .filter(|record| record.terminate_supervisor().is_some())
+        .collect();
+    tracing::info!(tasks = stopping.len(), "stopping all tasks");
+    for supervisor in stopping.iter().filter_map(|record| record.supervisor?.open()) {
+        clock::readable(&supervisor.handle, None)?;
+    }
+    Ok(())
 }

@@ -64,6 +64,13 @@ impl ProcessId {
         Ok(ProcessId { pid, started })
     }
 
+    /// Returns a handle to the process, unless it has exited.
+    pub(crate) fn open(self) -> Option<Process> {
+        let process = Process::open(self.pid).ok()?;
+        // A process that is alive after the handle was opened had the PID all the time.
+        (self.is_alive() && !process.ends_within(Duration::ZERO).ok()?).then_some(process)
+    }
+
     /// Whether it still exists.
     pub(crate) fn is_alive(self) -> bool {
         ProcessId::of(self.pid).is_ok_and(|now| now == self)
@@ -73,16 +80,20 @@ impl ProcessId {
 impl TaskRecord {
     /// The task's first process, while it runs.
     pub(crate) fn process(&self) -> Option<Process> {
-        let known = self.process.filter(|_| self.is_of_this_boot())?;
-        let process = Process::open(known.pid).ok()?;
-        // What is alive after the handle was made had the number all the time.
-        (known.is_alive() && !process.ends_within(Duration::ZERO).ok()?).then_some(process)
+        self.process.filter(|_| self.is_of_this_boot())?.open()
     }
 
     /// The supervisor, while it runs.
     pub(crate) fn live_supervisor(&self) -> Option<ProcessId> {
         self.supervisor
             .filter(|it| it.is_alive() && self.is_of_this_boot())
+    }
+
+    /// Sends SIGTERM to the supervisor, which stops the task on behalf of the host. Returns the supervisor, unless it had exited.
+    pub(crate) fn terminate_supervisor(&self) -> Option<Process> {
+        let supervisor = self.live_supervisor()?.open()?;
+        supervisor.signal(Signal::TERM);
+        Some(supervisor)
     }
 
     /// In another one, a process of the same number and start is somebody else's.

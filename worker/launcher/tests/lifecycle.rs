@@ -3,6 +3,7 @@
 
 mod support;
 
+use bulkhead_launcher::message::{Event, ExitCause, Request, TaskSignal, TaskStatus};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::os::unix::net::UnixDatagram;
@@ -105,6 +106,17 @@ fn parent_of(pid: u32) -> u32 {
     parent.unwrap().trim().parse().unwrap()
 }
 
+/// Starts a task that exits with code 0 on SIGTERM, and waits until it has installed its signal handler.
+fn start_server(node: &mut Node, name: &str) -> TaskStatus {
+    let mut spec = node.spec(name, vec![Layer::scratch()], &["serve", "--port", "8080"]);
+    spec.stop_grace_ms = 60_000;
+    let status = node.start_task(&spec).unwrap();
+    while !node.log(&spec.task).0.contains("listening") {
+        std::thread::yield_now();
+    }
+    status
+}
+
 #[test]
 fn launcher_reports_readiness_after_the_first_request_of_the_worker() {
     if !is_root() {
@@ -114,7 +126,7 @@ fn launcher_reports_readiness_after_the_first_request_of_the_worker() {
     let notify_path = directory.path().join("notify");
     let notifications = UnixDatagram::bind(&notify_path).unwrap();
     let mut node = Node::start_with(&["env", &format!("NOTIFY_SOCKET={}", notify_path.display())]);
-    node.ask(bulkhead_launcher::message::Request::Probe).unwrap();
+    node.ask(Request::Probe).unwrap();
     expect_ready(&notifications);
 }
 
@@ -132,4 +144,84 @@ fn task_and_supervisor_run_outside_the_cgroup_of_the_launcher() {
     assert!(!unit.contains(node.launcher_pid()));
     drop(node);
     unit.stop();
+}
+
+#[test]
+fn sigterm_to_a_supervisor_stops_its_task_with_the_stop_signal() {
+    if !is_root() {
+        return;
+    }
+    let mut node = Node::start();
+    let task = start_server(&mut node, "graceful");
+    send_signal(parent_of(task.pid), Signal::TERM);
+    let exit = node.wait_exit(&task.task);
+    assert_eq!((exit.cause, exit.stopped_by_host), (ExitCause::Code(0), true));
+}
+
+#[test]
+fn task_that_exits_before_its_supervisor_reads_sigterm_counts_as_stopped_by_the_host() {
+    if !is_root() {
+        return;
+    }
+    let mut node = Node::start();
+    let task = start_server(&mut node, "first");
+    let supervisor = parent_of(task.pid);
+    send_signal(supervisor, Signal::STOP);
+    send_signal(task.pid, Signal::TERM);
+    let status_file = format!("/proc/{}/status", task.pid);
+    while !fs::read_to_string(&status_file).is_ok_and(|status| status.contains("zombie"))
+        && Path::new(&status_file).exists()
+    {
+        std::thread::yield_now();
+    }
+    send_signal(supervisor, Signal::TERM);
+    send_signal(supervisor, Signal::CONT);
+    let exit = node.wait_exit(&task.task);
+    assert_eq!((exit.cause, exit.stopped_by_host), (ExitCause::Code(0), true));
+}
+
+#[test]
+fn task_that_the_worker_stops_is_not_stopped_by_the_host() {
+    if !is_root() {
+        return;
+    }
+    let mut node = Node::start();
+    let task = start_server(&mut node, "requested");
+    node.signal(&task.task, TaskSignal::Term).unwrap();
+    assert!(!node.wait_exit(&task.task).stopped_by_host);
+}
+
+#[test]
+fn stopping_the_tasks_unit_waits_for_each_task_and_enforces_the_grace_period() {
+    if !is_root() {
+        return;
+    }
+    let mut unit = TasksUnit::start();
+    let mut node = unit.start_node();
+    let server = start_server(&mut node, "server");
+    let spec = node.spec("stubborn", vec![Layer::scratch()], &["ignore-term"]);
+    let stubborn = node.start_task(&spec).unwrap();
+    unit.stop();
+    for (task, cause) in [(server, ExitCause::Code(0)), (stubborn, ExitCause::Signal(9))] {
+        assert!(!Path::new(&format!("/proc/{}", task.pid)).exists());
+        let exit = node.wait_exit(&task.task);
+        assert_eq!((exit.cause, exit.stopped_by_host), (cause, true));
+    }
+}
+
+#[test]
+fn host_shutdown_stops_tasks_while_the_worker_still_runs() {
+    if !is_root() {
+        return;
+    }
+    let mut node = Node::start();
+    let task = start_server(&mut node, "reported");
+    // bulkhead-worker.service sends both signals, without a pause.
+    send_signal(node.launcher_pid(), Signal::USR1);
+    send_signal(node.launcher_pid(), Signal::TERM);
+    node.wait_event(&Event::HostShutdown);
+    let exit = node.wait_exit(&task.task);
+    assert_eq!((exit.cause, exit.stopped_by_host), (ExitCause::Code(0), true));
+    assert!(node.terminate().success());
+    node.start_again();
 }

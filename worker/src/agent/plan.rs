@@ -54,6 +54,8 @@ pub struct World {
     pub layers: BTreeSet<Digest>,
     /// Actions that have not ended yet, or that wait to be tried again.
     pub under_way: BTreeSet<Action>,
+    /// Whether the host is shutting down. A task that is assigned now starts after the boot, or on another node.
+    pub host_shutting_down: bool,
     /// Milliseconds since 1970.
     pub now_ms: i64,
 }
@@ -214,7 +216,7 @@ fn prepared(world: &World, assignment: &Assignment, plan: &mut Plan) -> bool {
 
 /// Whether it may start now: wanted running, its restart delay over, its secrets here.
 fn due(world: &World, assignment: &Assignment, plan: &mut Plan) -> bool {
-    if assignment.desired != DesiredState::Running {
+    if assignment.desired != DesiredState::Running || world.host_shutting_down {
         return false;
     }
     if assignment.start_after_ms > world.now_ms {

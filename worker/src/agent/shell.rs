@@ -181,7 +181,10 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
                         next = self.doing.try_join_next();
                     }
                 }
-                Some(_exited) = events.recv() => {} // the next pass lists it
+                Some(event) = events.recv() => match event {
+                    LauncherEvent::Exited { .. } => {} // the next pass lists it
+                    LauncherEvent::HostShutdown => self.world.host_shutting_down = true,
+                },
                 Ok(()) = self.unopened.changed() => {} // it is said in the tasks' statuses
                 () = sleep(wait) => {}
             }

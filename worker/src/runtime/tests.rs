@@ -229,6 +229,7 @@ async fn events_arrive_and_the_end_fails_what_is_open() {
     let exit = ExitRecord {
         cause: ExitCause::Code(0),
         out_of_memory: false,
+        stopped_by_host: false,
         ended_at_ms: 1,
         message: String::new(),
     };

@@ -37,17 +37,17 @@ use std::time::Duration;
 
 /// Tasks on one node: what the id ranges and the worker's lists hold.
 const MAX_TASKS: usize = 2_000;
-/// How long a worker may take to end when asked.
-const WORKER_GRACE: Duration = Duration::from_secs(10);
 /// Requests of one program that are handled before others have their turn, and questions to one supervisor without an answer.
 const TURN: usize = 64;
 /// How often to look whether a killed group is empty: the kernel does not tell on version 1.
 const CLEANUP_EVERY: Duration = Duration::from_millis(20);
 
+mod shutdown;
 mod starts;
 mod supervised;
 mod work;
 
+use shutdown::Phase;
 use starts::WaitingStart;
 
 /// What a request comes to; `None` when the answer comes later or was sent.
@@ -63,6 +63,8 @@ pub(crate) struct Task {
     askers: VecDeque<Asker>,
     /// Who hears what once nothing is left of it. While that is somebody, it goes.
     leaving: Vec<(Asker, Result<Reply, Refusal>)>,
+    /// Whether the launcher has sent SIGTERM to the supervisor.
+    sigterm_sent: bool,
 }
 
 impl Task {
@@ -73,6 +75,7 @@ impl Task {
             control,
             askers: VecDeque::new(),
             leaving: Vec::new(),
+            sigterm_sent: false,
         }
     }
 
@@ -117,33 +120,29 @@ pub(crate) struct Server {
 impl Server {
     /// Serves until a signal asks it to end, and the worker has ended or had its time for that.
     pub(crate) fn run(&mut self, signals: &SignalFd) -> anyhow::Result<()> {
-        let mut stopping: Option<Duration> = None;
+        let mut phase = Phase::Serving;
         loop {
-            if stopping.is_none() {
+            if phase == Phase::Serving {
                 for program in [Program::Worker, Program::Proxy] {
                     let is_wanted = self.wants(program);
                     self.children[program as usize].look_after(is_wanted, &self.roles)?;
                 }
             }
             self.turn();
-            self.wait(signals, stopping).context("could not wait")?;
+            phase = self.advance(phase);
+            if phase == Phase::Done {
+                self.children.iter_mut().for_each(|it| it.signal(Signal::KILL));
+                return Ok(());
+            }
+            self.wait(signals, phase).context("could not wait")?;
             while let Some(signal) = signals.read_signal()? {
-                if signal.ssi_signo != libc::SIGCHLD.cast_unsigned() && stopping.is_none() {
-                    tracing::info!("ending; tasks run on");
-                    self.child(Program::Worker).signal(Signal::TERM);
-                    stopping = Some(clock::monotonic() + WORKER_GRACE);
-                }
+                phase = self.handle_signal(phase, signal.ssi_signo.cast_signed());
             }
             while let Ok(WaitStatus::Exited(pid, _) | WaitStatus::Signaled(pid, _, _)) =
                 waitpid(None, Some(WaitPidFlag::WNOHANG))
             {
                 let pid = pid.as_raw().cast_unsigned();
                 self.children.iter_mut().for_each(|child| child.ended(pid));
-            }
-            let has_ended = self.child(Program::Worker).due_at().is_some();
-            if stopping.is_some_and(|deadline| has_ended || clock::monotonic() >= deadline) {
-                self.children.iter_mut().for_each(|it| it.signal(Signal::KILL));
-                return Ok(());
             }
         }
     }
@@ -158,11 +157,15 @@ impl Server {
     }
 
     /// Waits for a signal, a message or the next deadline.
-    fn wait(&self, signals: &SignalFd, stopping: Option<Duration>) -> io::Result<bool> {
+    fn wait(&self, signals: &SignalFd, phase: Phase) -> io::Result<bool> {
         let cleaning = self.tasks.values().any(|task| !task.leaving.is_empty());
         let cleanup = cleaning.then(|| clock::monotonic() + CLEANUP_EVERY);
         let wanted = self.children.iter().filter(|it| self.wants(it.program));
-        let start_or_stop = stopping.or(wanted.filter_map(Child::due_at).min());
+        let start_or_stop = match phase {
+            Phase::Serving => wanted.filter_map(Child::due_at).min(),
+            Phase::StoppingTasks | Phase::Done => None,
+            Phase::Reporting { deadline } | Phase::StoppingWorker { deadline } => Some(deadline),
+        };
         let deadlines = [cleanup, self.jobs.deadline(), start_or_stop];
         let controls = self.tasks.values().filter_map(|task| task.control.as_ref());
         let others = controls.map(AsFd::as_fd).chain(self.jobs.descriptors());
@@ -286,6 +289,7 @@ pub(crate) fn lost(message: &str) -> ExitRecord {
     ExitRecord {
         cause: ExitCause::Lost,
         out_of_memory: false,
+        stopped_by_host: false,
         ended_at_ms: clock::wall_ms(),
         message: message.to_owned(),
     }

@@ -21,6 +21,8 @@ use crate::sandbox::process::Process;
 use crate::sandbox::seccomp::Filters;
 use crate::sandbox::{Step, capabilities, child};
 use crate::tasks::socket_path;
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
 use protocol::{Assignment, FromSupervisor};
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::Mode;
@@ -62,6 +64,9 @@ struct Supervisor {
     connections: Vec<Connection>,
     /// When the grace period of a task that was asked to stop is over.
     kill_at: Option<Duration>,
+    /// Receives SIGTERM, by which the host stops the task.
+    signals: SignalFd,
+    stopped_by_host: bool,
 }
 
 /// How the supervisor hears of kills for want of memory.
@@ -93,6 +98,11 @@ pub(crate) fn run(channel: Connection) -> io::Result<()> {
 /// The order matters: see each step. Everything that needs the host's tree is opened before it is left.
 fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor, Refusal> {
     let Assignment { spec, record, .. } = &assignment;
+    // The task's process clears its signal mask before it executes the application.
+    let sigterm = SigSet::from(Signal::SIGTERM);
+    sigterm.thread_block().step("block SIGTERM")?;
+    let signals = SignalFd::with_flags(&sigterm, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
+        .step("create a signalfd")?;
     move_process(std::process::id(), &assignment.supervisor_cgroups)
         .step("move its supervisor into the cgroup of the tasks")?;
     let mut descriptors = descriptors.into_iter();
@@ -163,6 +173,8 @@ fn start(assignment: Assignment, descriptors: Vec<OwnedFd>) -> Result<Supervisor
         spec: assignment.spec,
         connections: Vec::new(),
         kill_at: None,
+        signals,
+        stopped_by_host: false,
     })
 }
 

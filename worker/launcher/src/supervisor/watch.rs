@@ -41,6 +41,9 @@ impl Supervisor {
         if self.kill_at.take_if(|at| clock::monotonic() >= *at).is_some() {
             self.process.signal(Signal::KILL);
         }
+        if is_ready(&self.signals) {
+            self.handle_sigterm();
+        }
         // The last connection first: one that is over moves those behind it.
         for index in (0..self.connections.len()).rev() {
             if is_ready(&self.connections[index]) && !self.serve(index) {
@@ -63,7 +66,11 @@ impl Supervisor {
 
     /// Waits for the task's end or output, the memory alarm, a launcher or a deadline. Returns the descriptors that are ready.
     fn wait(&self) -> io::Result<Vec<RawFd>> {
-        let mut sources = vec![self.process.handle.as_fd(), self.listener.as_fd()];
+        let mut sources = vec![
+            self.process.handle.as_fd(),
+            self.listener.as_fd(),
+            self.signals.as_fd(),
+        ];
         sources.extend(self.streams.iter().flatten().map(AsFd::as_fd));
         sources.extend(self.memory.alarm.iter().map(AsFd::as_fd));
         sources.extend(self.connections.iter().map(AsFd::as_fd));
@@ -172,6 +179,16 @@ impl Supervisor {
         }
     }
 
+    /// Stops the task on behalf of the host, if SIGTERM is pending. A task that is already stopping gets no second stop signal.
+    fn handle_sigterm(&mut self) {
+        if let Ok(Some(_)) = self.signals.read_signal() {
+            self.stopped_by_host = true;
+            if self.kill_at.is_none() {
+                self.end(TaskSignal::Term);
+            }
+        }
+    }
+
     /// Lets a launcher in: root, as the folder of the socket already says.
     fn admit(&mut self) {
         let Ok(socket) = accept_with(&self.listener, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK) else {
@@ -199,7 +216,13 @@ impl Supervisor {
         let cause = self.process.reap()?;
         let out_of_memory = self.memory.kills() > 0;
         let refused_processes = count(self.pids_events.as_ref(), "max ");
-        let record = record(cause, out_of_memory, refused_processes, &self.spec.limits);
+        let mut record = record(cause, out_of_memory, refused_processes, &self.spec.limits);
+        // An init system signals all processes, so the task can exit before its supervisor has read the signal.
+        self.handle_sigterm();
+        if self.stopped_by_host {
+            record.stopped_by_host = true;
+            record.message = format!("stopped by its host: {}", record.message);
+        }
         write_record(&self.folder, &record)?;
         for connection in &self.connections {
             let _ = connection.send(&FromSupervisor::Exited(record.clone()), &[]); // else the file tells
@@ -247,6 +270,7 @@ fn record(cause: ExitCause, out_of_memory: bool, refused_processes: u64, limits:
     ExitRecord {
         cause,
         out_of_memory,
+        stopped_by_host: false,
         ended_at_ms: clock::wall_ms(),
         message,
     }

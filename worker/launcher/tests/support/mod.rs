@@ -401,11 +401,18 @@ impl Node {
         loop {
             let found = self.events.iter().find_map(|event| match event {
                 Event::Exited { task, epoch: 7, exit } if task == id => Some(exit.clone()),
-                Event::Exited { .. } => None,
+                Event::Exited { .. } | Event::HostShutdown => None,
             });
             if let Some(exit) = found {
                 return exit;
             }
+            self.receive();
+        }
+    }
+
+    /// Waits until the launcher has sent `event`.
+    pub fn wait_event(&mut self, event: &Event) {
+        while !self.events.contains(event) {
             self.receive();
         }
     }

@@ -58,6 +58,7 @@ fn exited() -> TaskState {
     TaskState::Exited(ExitRecord {
         cause: ExitCause::Code(0),
         out_of_memory: false,
+        stopped_by_host: false,
         ended_at_ms: 1,
         message: String::new(),
     })
@@ -84,6 +85,13 @@ fn a_task_is_fetched_unpacked_and_started() {
 
     world.layers.insert(layer.diff);
     assert_eq!(world.plan().actions, [Action::Start(id(1)), Action::Start(id(2))]);
+}
+
+#[test]
+fn no_task_starts_while_the_host_shuts_down() {
+    let mut world = World::with(&[(1, Wanted::Running)]).ready();
+    world.host_shutting_down = true;
+    assert_eq!(world.plan(), Plan::default());
 }
 
 #[test]

@@ -70,6 +70,7 @@ async fn launcher(far: &Far, hostile: bool) {
                 let exit = ExitRecord {
                     cause: ExitCause::Signal(15),
                     out_of_memory: false,
+                    stopped_by_host: false,
                     ended_at_ms: 2,
                     message: String::new(),
                 };

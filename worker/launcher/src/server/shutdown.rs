@@ -1,0 +1,89 @@
+//! The two ways in which the launcher exits.
+//!
+//! SIGTERM and SIGINT stop the worker and leave the tasks running. SIGUSR1 announces a shutdown of the host: the launcher first stops the
+//! tasks, so that the worker can still report them to the managers.
+
+use super::Server;
+use crate::clock;
+use crate::message::{Event, FromLauncher, TaskState};
+use crate::program::Program;
+use rustix::process::Signal;
+use std::time::Duration;
+
+/// How long the worker may take to exit after SIGTERM.
+const WORKER_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// How long the worker keeps running after the last task has stopped. It sends any remaining report after the next boot.
+const REPORT_PERIOD: Duration = Duration::from_secs(2);
+
+/// The launcher's progress towards its exit. It only moves down this list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    Serving,
+    /// The host is shutting down, and tasks still run.
+    StoppingTasks,
+    /// The worker reports the stopped tasks.
+    Reporting {
+        deadline: Duration,
+    },
+    StoppingWorker {
+        deadline: Duration,
+    },
+    Done,
+}
+
+impl Server {
+    /// Returns the phase after a signal. The first signal decides how the launcher exits.
+    pub(super) fn handle_signal(&mut self, phase: Phase, signal: libc::c_int) -> Phase {
+        match (phase, signal) {
+            (Phase::Serving, libc::SIGUSR1) => {
+                tracing::info!("the host is shutting down; stopping all tasks");
+                let event = FromLauncher::Event(Event::HostShutdown);
+                self.child(Program::Worker).tell(event, Vec::new());
+                Phase::StoppingTasks
+            }
+            (Phase::Serving, libc::SIGTERM | libc::SIGINT) => {
+                tracing::info!("ending; tasks run on");
+                self.stop_worker()
+            }
+            _ => phase,
+        }
+    }
+
+    /// Does the work of `phase`, and returns the phase to continue with.
+    pub(super) fn advance(&mut self, phase: Phase) -> Phase {
+        let now = clock::monotonic();
+        let worker_exited = self.child(Program::Worker).due_at().is_some();
+        match phase {
+            Phase::StoppingTasks => {
+                self.terminate_supervisors();
+                if self.tasks.values().any(|task| task.control.is_some()) {
+                    return phase;
+                }
+                Phase::Reporting {
+                    deadline: now + REPORT_PERIOD,
+                }
+            }
+            Phase::Reporting { .. } | Phase::StoppingWorker { .. } if worker_exited => Phase::Done,
+            Phase::Reporting { deadline } if now >= deadline => self.stop_worker(),
+            Phase::StoppingWorker { deadline } if now >= deadline => Phase::Done,
+            Phase::Serving | Phase::Reporting { .. } | Phase::StoppingWorker { .. } | Phase::Done => phase,
+        }
+    }
+
+    /// Sends SIGTERM to the supervisor of each running task, once. A task that is still starting gets it in a later call.
+    fn terminate_supervisors(&mut self) {
+        for task in self.tasks.values_mut() {
+            if task.state == TaskState::Running && !task.sigterm_sent {
+                task.record.terminate_supervisor();
+                task.sigterm_sent = true;
+            }
+        }
+    }
+
+    fn stop_worker(&mut self) -> Phase {
+        self.child(Program::Worker).signal(Signal::TERM);
+        Phase::StoppingWorker {
+            deadline: clock::monotonic() + WORKER_GRACE_PERIOD,
+        }
+    }
+}
