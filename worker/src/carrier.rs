@@ -6,6 +6,7 @@
 use crate::link::Link;
 use crate::member::Member;
 use crate::session::Connected;
+use bulkhead_launcher::message::Request;
 use bulkhead_proto::limits;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
@@ -46,6 +47,14 @@ pub(crate) async fn run(
     unopened: watch::Sender<Unopened>,
     mut counts: mpsc::Receiver<Counts>,
 ) {
+    // A proxy may still run with the configuration of an earlier worker. If nothing needs it now, its ports must close.
+    let is_unneeded = carried
+        .wait_for(Option::is_some)
+        .await
+        .is_ok_and(|config| !config.as_deref().is_some_and(is_any));
+    if is_unneeded && let Err(error) = member.node.runtime.done(Request::EndProxy).await {
+        tracing::debug!(%error, "could not stop the proxy");
+    }
     while carried
         .wait_for(|it| it.as_deref().is_some_and(is_any))
         .await

@@ -3,6 +3,8 @@
 //! One task owns the socket; [`Runtime`] is a handle to it. Replies may come in any order, so a kill does not wait
 //! for an unpack.
 
+mod reconnect;
+
 use crate::lock;
 use bulkhead_launcher::connection::Connection;
 use bulkhead_launcher::message::{
@@ -13,7 +15,8 @@ use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
@@ -92,7 +95,10 @@ impl Launcher {
         let (calls, waiting) = mpsc::channel(UNANSWERED);
         let (told, events) = mpsc::channel(EVENTS);
         Self {
-            runtime: Runtime { calls },
+            runtime: Runtime {
+                calls,
+                disconnected: Arc::default(),
+            },
             driver: Box::pin(serve(waiting, told)),
             events,
         }
@@ -103,6 +109,7 @@ impl Launcher {
 #[derive(Debug, Clone)]
 pub struct Runtime {
     calls: mpsc::Sender<Call>,
+    disconnected: Arc<AtomicBool>,
 }
 
 /// The task as the launcher knows it.
@@ -111,6 +118,11 @@ pub(crate) fn launched(task: bulkhead_proto::TaskId) -> TaskId {
 }
 
 impl Runtime {
+    /// Returns whether requests are waiting for the next launcher. That happens only in a proxy that outlives its launcher.
+    pub(crate) fn is_disconnected(&self) -> bool {
+        self.disconnected.load(Ordering::Relaxed)
+    }
+
     /// What this machine offers.
     pub async fn probe(&self) -> Result<NodeFacts, RuntimeError> {
         match self.call(Request::Probe, vec![]).await?.0 {

@@ -13,6 +13,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use support::{Cluster, Manager, Session, soon};
 use tonic::transport::Channel;
@@ -47,10 +49,45 @@ struct Node {
     dir: tempfile::TempDir,
     launcher: Child,
     port: u16,
+    /// The main process of `bulkhead-tasks.service`, if the node has one.
+    cgroup_holder: Option<Child>,
 }
 
 impl Node {
     fn start() -> Node {
+        Node::start_with(|_| None)
+    }
+
+    /// Starts a node as its two systemd units do. The proxy's binary is a copy that the test can change.
+    fn start_with_task_cgroup() -> Node {
+        Node::start_with(|data| {
+            for name in ["bulkhead-worker", "bulkhead-proxy"] {
+                assert!(
+                    Command::new("cp")
+                        .arg(program(name))
+                        .arg(data.with_file_name(name))
+                        .status()
+                        .unwrap()
+                        .success()
+                );
+            }
+            let cgroup_file = data.with_file_name("cgroup");
+            let mut command = Command::new(program("bulkhead-launcher"));
+            command
+                .arg("--data")
+                .arg(data)
+                .arg("--hold-cgroup")
+                .arg(&cgroup_file);
+            let mut holder = command.spawn().unwrap();
+            while !cgroup_file.exists() {
+                assert_eq!(holder.try_wait().unwrap(), None);
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            Some(holder)
+        })
+    }
+
+    fn start_with(start_holder: impl FnOnce(&Path) -> Option<Child>) -> Node {
         let dir = tempfile::Builder::new()
             .prefix("bulkhead-node-")
             .tempdir()
@@ -58,8 +95,14 @@ impl Node {
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = free.local_addr().unwrap().port();
+        let cgroup_holder = start_holder(&dir.path().join("node"));
         let launcher = launch(&dir.path().join("node"));
-        Node { dir, launcher, port }
+        Node {
+            dir,
+            launcher,
+            port,
+            cgroup_holder,
+        }
     }
 
     fn data(&self) -> PathBuf {
@@ -142,6 +185,11 @@ impl Drop for Node {
     fn drop(&mut self) {
         let _ = self.launcher.kill();
         let _ = self.launcher.wait();
+        if let Some(mut holder) = self.cgroup_holder.take() {
+            signal(holder.id(), Signal::TERM);
+            let _ = holder.wait();
+            let _ = forget(&self.data());
+        }
         for group in groups(&self.data()) {
             for task in fs::read_dir(&group)
                 .into_iter()
@@ -171,12 +219,30 @@ fn signal(pid: u32, signal: Signal) {
     let _ = kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), signal);
 }
 
-fn launch(data: &Path) -> Child {
-    Command::new(program("bulkhead-launcher"))
+fn forget(data: &Path) -> bool {
+    let mut command = Command::new(program("bulkhead-launcher"));
+    command
         .arg("--data")
         .arg(data)
-        .arg("--worker")
-        .arg(env!("CARGO_BIN_EXE_bulkhead-worker"))
+        .arg("--forget")
+        .status()
+        .is_ok_and(|status| status.success())
+}
+
+fn launch(data: &Path) -> Child {
+    let mut command = Command::new(program("bulkhead-launcher"));
+    let cgroup_file = data.with_file_name("cgroup");
+    if cgroup_file.exists() {
+        command.arg("--task-cgroup").arg(cgroup_file);
+        command
+            .arg("--worker")
+            .arg(data.with_file_name("bulkhead-worker"));
+    } else {
+        command.arg("--worker").arg(env!("CARGO_BIN_EXE_bulkhead-worker"));
+    }
+    command
+        .arg("--data")
+        .arg(data)
         .args([
             "--worker-uid",
             &WORKER_UID.to_string(),
@@ -490,4 +556,170 @@ async fn a_node_joins_runs_a_task_and_keeps_it_through_restarts() {
     it_leaves_without_tasks(&node, &image, &mut session).await;
     assert!(node.terminate());
     nothing_is_left(&node);
+}
+
+/// Returns the PIDs of the node's running proxies. The command line of a zombie is empty.
+fn proxies(node: &Node) -> Vec<u32> {
+    let binary = node.dir.path().join("bulkhead-proxy");
+    let pids = fs::read_dir("/proc")
+        .unwrap()
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    pids.filter(|pid| {
+        fs::read(format!("/proc/{pid}/cmdline"))
+            .is_ok_and(|line| line.starts_with(binary.as_os_str().as_encoded_bytes()))
+    })
+    .collect()
+}
+
+async fn wait_until(mut condition: impl FnMut() -> bool) {
+    soon(async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+}
+
+/// Accepts the session of a restarted worker and sends it the assignments.
+async fn resume_session(manager: &mut Manager, assignments: &wire::Assignments) -> Session {
+    let session = manager.session().await;
+    session.welcome(1, 2).await;
+    session.say(Down::Published(wire::Published::default())).await;
+    session.beat();
+    session.say(Down::Assignments(assignments.clone())).await;
+    session
+}
+
+/// Joins the cluster and starts a task with a published port.
+async fn start_web_task(node: &Node, manager: &mut Manager) -> (wire::Assignments, Session) {
+    let (_, mut session) = Box::pin(join(node, manager)).await;
+    let running = assignments(&image(manager), node.port, wire::DesiredState::Running);
+    session.say(Down::Assignments(running.clone())).await;
+    session.until(&TASK, wire::TaskState::Running).await;
+    node.get("/health").await;
+    (running, session)
+}
+
+/// Sends one request, without a retry.
+fn request_once(port: u16) -> std::io::Result<()> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    stream.write_all(b"GET /health HTTP/1.0\r\n\r\n")?;
+    let response = std::io::read_to_string(stream)?;
+    response
+        .contains("200 OK")
+        .then_some(())
+        .ok_or_else(|| std::io::Error::other(response))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn launcher_restart_fails_no_request_to_a_published_port() {
+    if !is_root() {
+        return;
+    }
+    let mut manager = Manager::start(&Cluster::new()).await;
+    let mut node = Node::start_with_task_cgroup();
+    let (running, _session) = Box::pin(start_web_task(&node, &mut manager)).await;
+    let proxy = proxies(&node);
+    assert_eq!(proxy.len(), 1);
+
+    let (stop, completed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let client = std::thread::spawn({
+        let (stop, completed, port) = (stop.clone(), completed.clone(), node.port);
+        move || {
+            while !stop.load(Ordering::Relaxed) {
+                request_once(port)?;
+                completed.fetch_add(1, Ordering::Relaxed);
+            }
+            std::io::Result::Ok(())
+        }
+    });
+    let mut sessions = Vec::new();
+    // The first gap is longer than the proxy's usual attempts take. The second restart follows a crash.
+    for (stop_signal, gap) in [
+        (Signal::TERM, Duration::from_secs(5)),
+        (Signal::KILL, Duration::ZERO),
+    ] {
+        signal(node.launcher.id(), stop_signal);
+        node.launcher.wait().unwrap();
+        tokio::time::sleep(gap).await;
+        node.start_again();
+        let mut session = resume_session(&mut manager, &running).await;
+        session.until(&TASK, wire::TaskState::Running).await;
+        // The proxy caches fewer sockets than this, so it must have used the new launcher.
+        let target = completed.load(Ordering::Relaxed) + 100;
+        wait_until(|| client.is_finished() || completed.load(Ordering::Relaxed) >= target).await;
+        // A session that closes makes the worker open another, which the next round would mistake for its own.
+        sessions.push(session);
+    }
+    stop.store(true, Ordering::Relaxed);
+    client.join().unwrap().expect("no request fails");
+    assert_eq!(proxies(&node), proxy);
+
+    // The launcher replaces an adopted proxy that exits.
+    signal(proxy[0], Signal::KILL);
+    wait_until(|| proxies(&node).iter().any(|pid| *pid != proxy[0])).await;
+    node.get("/health").await;
+
+    assert!(node.terminate());
+    assert!(forget(&node.data()));
+    assert_eq!(proxies(&node), [0; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn detached_proxy_exits_after_an_upgrade_and_when_nothing_needs_it() {
+    if !is_root() {
+        return;
+    }
+    let mut manager = Manager::start(&Cluster::new()).await;
+    let mut node = Node::start_with_task_cgroup();
+    let (running, _first_session) = Box::pin(start_web_task(&node, &mut manager)).await;
+    let old_proxy = proxies(&node);
+
+    assert!(node.terminate());
+    assert_eq!(proxies(&node), old_proxy);
+    let binary = fs::File::open(node.dir.path().join("bulkhead-proxy")).unwrap();
+    binary.set_modified(std::time::UNIX_EPOCH).unwrap();
+    node.start_again();
+    let _second_session = resume_session(&mut manager, &running).await;
+    node.get("/health").await;
+    let new_proxy = proxies(&node);
+    assert!(new_proxy.len() == 1 && new_proxy != old_proxy, "{new_proxy:?}");
+
+    // The service is removed while the launcher is stopped.
+    assert!(node.terminate());
+    node.start_again();
+    let none = wire::Assignments {
+        put: Vec::new(),
+        secrets: Vec::new(),
+        images: Vec::new(),
+        ..running
+    };
+    let _third_session = resume_session(&mut manager, &none).await;
+    wait_until(|| proxies(&node).is_empty()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn host_shutdown_reports_the_task_as_shut_down_and_leaves_no_proxy() {
+    if !is_root() {
+        return;
+    }
+    let mut manager = Manager::start(&Cluster::new()).await;
+    let mut node = Node::start_with_task_cgroup();
+    let (running, _first_session) = Box::pin(start_web_task(&node, &mut manager)).await;
+
+    signal(node.launcher.id(), Signal::USR1);
+    assert!(node.terminate());
+    let mut holder = node.cgroup_holder.take().unwrap();
+    signal(holder.id(), Signal::TERM);
+    assert!(holder.wait().unwrap().success());
+    assert_eq!(proxies(&node), [0; 0]);
+
+    // The manager acknowledged no report, so the worker sends it again after the boot.
+    node.start_again();
+    let mut session = resume_session(&mut manager, &running).await;
+    let status = session.until(&TASK, wire::TaskState::Shutdown).await;
+    assert_eq!(status.exit_code, Some(0));
+    assert!(node.terminate());
+    assert!(forget(&node.data()));
 }

@@ -62,6 +62,28 @@ impl Connection {
         Ok(Connection(socket))
     }
 
+    /// Connects to a listening socket.
+    pub(crate) fn connect(path: &Path) -> io::Result<Connection> {
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
+        rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
+        Ok(Connection(socket))
+    }
+
+    /// Returns whether this is a listening socket, as the channel of a proxy that outlives its launcher is.
+    pub fn is_listener(&self) -> bool {
+        rustix::net::sockopt::socket_acceptconn(&self.0).unwrap_or(false)
+    }
+
+    /// Accepts a connection on a listening socket. Fails with `PermissionDenied` if the peer is not root.
+    pub fn accept_root(&self) -> io::Result<Connection> {
+        let socket = rustix::net::accept_with(&self.0, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK)?;
+        if !rustix::net::sockopt::socket_peercred(&socket)?.uid.is_root() {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        Ok(Connection(socket))
+    }
+
     /// Sends one message. Nothing was sent when this fails.
     pub fn send<T: Serialize>(&self, message: &T, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
         let bytes = serde_json::to_vec(message)?;

@@ -4,6 +4,7 @@
 //! kills the folder's tasks that still run.
 
 use crate::clock;
+use crate::detached_proxy;
 use crate::id_range::release_claims;
 use crate::launcher::{CLAIMS, open_data};
 use crate::place;
@@ -59,6 +60,7 @@ pub fn forget(data: &Path, worker_uid: u32, delete: bool) -> anyhow::Result<()> 
     rootless::enter(data, worker_uid)?;
     let (data, _lock) = open_data(data)?;
     let state = data.join("launcher");
+    detached_proxy::kill(&state).context("could not stop the proxy")?;
     let tasks = state.join("tasks");
     let records = TaskFolders::open(tasks.clone()).and_then(|folders| folders.load());
     let records = records.context("could not read the tasks' records")?;

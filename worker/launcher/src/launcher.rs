@@ -1,9 +1,10 @@
 //! The launcher's command line and start-up: it opens the data folder, finds the control groups, and hands over to the loop in `server`.
 
+use crate::detached_proxy::{self, DetachedProxy};
 use crate::id_range::{IdRanges, taken_by_accounts};
 use crate::jobs::Jobs;
 use crate::layers::Layers;
-use crate::program::{Child, DATA, Program};
+use crate::program::{Child, DATA, Program, environment};
 use crate::reconcile::reconcile;
 use crate::role::Roles;
 use crate::rootless::{self, Power};
@@ -96,7 +97,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
 }
 
 /// How worker and proxy are started.
-fn children(options: &Options, data: &Path, power: Power) -> anyhow::Result<[Child; 2]> {
+fn children(options: &Options, data: &Path, power: Power, cgroups: &[PathBuf]) -> anyhow::Result<[Child; 2]> {
     let worker = match &options.worker {
         Some(worker) => worker.clone(),
         None => std::env::current_exe()
@@ -111,10 +112,18 @@ fn children(options: &Options, data: &Path, power: Power) -> anyhow::Result<[Chi
     let mut arguments = vec![options.worker_uid.to_string().into(), worker.into()];
     arguments.extend([DATA.into(), data.join("worker").into()]);
     arguments.extend(options.worker_arguments.iter().map(Into::into));
-    Ok([
-        Child::new(Program::Worker, arguments),
-        Child::new(Program::Proxy, vec![proxy_uid.to_string().into(), proxy.into()]),
-    ])
+    let mut proxy_child = Child::new(
+        Program::Proxy,
+        vec![proxy_uid.to_string().into(), proxy.clone().into()],
+    );
+    proxy_child.detached = options.task_cgroup.is_some().then(|| DetachedProxy {
+        state: data.join("launcher"),
+        cgroups: cgroups.to_vec(),
+        binary: proxy,
+        uid: proxy_uid,
+        environment: environment().collect(),
+    });
+    Ok([Child::new(Program::Worker, arguments), proxy_child])
 }
 
 /// Opens the data folder, which one launcher may have at a time.
@@ -184,6 +193,7 @@ fn open_server(options: &Options, data: &Path, power: Power) -> anyhow::Result<S
         Power::Machine => Some(claim_ids(data, &records).context("could not claim id ranges")?),
         Power::Namespace => None,
     };
+    let children = children(options, data, power, &supervisor_cgroups)?;
     let mut server = Server {
         roles: Roles::new()?,
         state: File::open(&state)?.into(),
@@ -198,10 +208,13 @@ fn open_server(options: &Options, data: &Path, power: Power) -> anyhow::Result<S
         tasks: BTreeMap::new(),
         jobs: Jobs::default(),
         waiting: Vec::new(),
-        children: children(options, data, power)?,
+        children,
     };
     reconcile(&mut server, records).context("could not take over the existing tasks")?;
     server.facts.sandbox_error = sandbox_check::find_error(&server, &state);
+    if !server.children[Program::Proxy as usize].adopt() {
+        detached_proxy::kill(&state).context("could not stop the proxy of an earlier launcher")?;
+    }
     Ok(server)
 }
 

@@ -28,6 +28,7 @@ pub mod unpack;
 
 mod archive;
 mod clock;
+mod detached_proxy;
 mod disk;
 mod id_range;
 mod jobs;

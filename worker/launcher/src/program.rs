@@ -3,6 +3,7 @@
 
 use crate::clock;
 use crate::connection::Connection;
+use crate::detached_proxy::DetachedProxy;
 use crate::message::{Envelope, FromLauncher, Request};
 use crate::role::{self, Roles};
 use crate::sandbox::capabilities;
@@ -82,8 +83,10 @@ pub(crate) fn become_program(kept: CapabilitySet) -> io::Result<()> {
         let what = format!("could not become user {uid}, which takes CAP_SETUID and CAP_SETGID: {error}");
         io::Error::new(error.kind(), what)
     })?;
-    // Without its launcher a program is in the way of the next one.
-    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    // Without its launcher a program is in the way of the next one, unless that one can connect to it.
+    if !rustix::net::sockopt::socket_acceptconn(io::stdin())? {
+        rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    }
     if let Some(data) = data
         && access(data.as_os_str(), Access::EXEC_OK).is_err()
     {
@@ -105,6 +108,10 @@ pub(crate) struct Child {
     arguments: Vec<OsString>,
     /// Its process, and when that started.
     running: Option<(Process, Duration)>,
+    /// Set for a proxy that outlives the launcher.
+    pub detached: Option<DetachedProxy>,
+    /// Whether an earlier launcher started the running process. Its exit then causes no SIGCHLD.
+    adopted: bool,
     /// How often it was started.
     pub runs: u64,
     wait: Duration,
@@ -122,6 +129,8 @@ impl Child {
             program,
             arguments,
             running: None,
+            detached: None,
+            adopted: false,
             runs: 0,
             wait: WAITS.0,
             start_at: Duration::ZERO,
@@ -144,18 +153,55 @@ impl Child {
         let now = clock::monotonic();
         if is_wanted && self.due_at().is_some_and(|at| now >= at) {
             let mut command = roles.command(&format!("bulkhead-run-{program}"));
-            command.envs(std::env::vars().filter(|(name, _)| ENVIRONMENT.contains(&name.as_str())));
-            let started = role::start(command.args(&self.arguments));
+            command.envs(environment()).args(&self.arguments);
+            let started = match &self.detached {
+                Some(detached) => detached.start(command),
+                None => role::start(&mut command),
+            };
             let (connection, process) = started.with_context(|| format!("could not start the {program}"))?;
             tracing::info!(%program, pid = process.pid, "started");
             self.running = Some((process, now));
             self.connection = Some(connection);
+            self.adopted = false;
             self.runs += 1;
         }
         if self.connection.is_none() {
             self.signal(Signal::KILL);
         }
         Ok(())
+    }
+
+    /// Takes over the detached proxy of an earlier launcher. Returns whether there was a suitable one.
+    pub(crate) fn adopt(&mut self) -> bool {
+        if let Some((connection, process)) = self.detached.as_ref().and_then(DetachedProxy::adopt) {
+            tracing::info!(program = %self.name(), pid = process.pid, "adopted");
+            self.running = Some((process, clock::monotonic()));
+            self.connection = Some(connection);
+            self.adopted = true;
+        }
+        self.adopted
+    }
+
+    /// Notices the exit of an adopted process.
+    pub(crate) fn check_adopted(&mut self) -> io::Result<()> {
+        if let Some(process) = self.adopted_process()
+            && process.ends_within(Duration::ZERO)?
+        {
+            self.ended(process.pid);
+        }
+        Ok(())
+    }
+
+    fn adopted_process(&self) -> Option<&Process> {
+        let (process, _) = self.running.as_ref()?;
+        self.adopted.then_some(process)
+    }
+
+    /// Kills the process before the launcher exits, unless the next launcher can adopt it.
+    pub(crate) fn release(&mut self) {
+        if self.detached.is_none() || self.connection.is_none() {
+            self.signal(Signal::KILL);
+        }
     }
 
     /// When it may be started; `None` while it runs.
@@ -189,11 +235,14 @@ impl Child {
         self.outgoing.clear();
     }
 
-    /// What to wait for: its requests, and room for what it has not read yet.
+    /// What to wait for: its requests, and room for what it has not read yet. After that, the exit of an adopted process.
     pub(crate) fn source(&self) -> Option<PollFd<'_>> {
+        let Some(connection) = &self.connection else {
+            return Some(PollFd::new(&self.adopted_process()?.handle, PollFlags::IN));
+        };
         let mut flags = PollFlags::IN;
         flags.set(PollFlags::OUT, !self.outgoing.is_empty());
-        Some(PollFd::new(self.connection.as_ref()?, flags))
+        Some(PollFd::new(connection, flags))
     }
 
     /// Its next request, if one is there.
@@ -239,6 +288,13 @@ impl Child {
             }
         }
     }
+}
+
+/// Returns the environment variables that the worker and the proxy inherit.
+pub(crate) fn environment() -> impl Iterator<Item = (&'static str, OsString)> {
+    ENVIRONMENT
+        .iter()
+        .filter_map(|&name| Some((name, std::env::var_os(name)?)))
 }
 
 /// The next wait and the time to start at: doubling while it keeps failing.

@@ -7,7 +7,7 @@ use crate::launcher::find_cgroups;
 use crate::rootless::Power;
 use crate::sandbox::cgroup::prepare_leaves;
 use crate::tasks::read_record;
-use crate::{clock, place, systemd};
+use crate::{clock, detached_proxy, place, systemd};
 use anyhow::Context;
 use nix::sys::signal::{SigSet, Signal};
 use std::fs;
@@ -30,7 +30,10 @@ pub fn hold(data: &Path, cgroup_file: &Path) -> anyhow::Result<()> {
     systemd::notify_ready();
 
     signals.wait().context("could not wait for a signal")?;
-    stop_tasks(&data.join("launcher")).context("could not stop the tasks")?;
+    let state = data.join("launcher");
+    stop_tasks(&state).context("could not stop the tasks")?;
+    // The proxy stops last, because tasks use it until they exit.
+    detached_proxy::kill(&state).context("could not stop the proxy")?;
     fs::remove_file(cgroup_file).with_context(|| format!("could not remove {}", cgroup_file.display()))
 }
 

@@ -13,7 +13,7 @@ use std::net::SocketAddrV4;
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Replicas that one call tries: all, but not more than these.
 const TRIES: std::ops::RangeInclusive<usize> = 3..=16;
@@ -21,6 +21,9 @@ const TRIES: std::ops::RangeInclusive<usize> = 3..=16;
 pub(super) const CONNECT: Duration = Duration::from_secs(1);
 /// Between two tries, where the replica may answer a moment later.
 const PAUSE: Duration = Duration::from_millis(200);
+
+/// How long a connection to a local replica waits for a launcher that is restarting.
+const LAUNCHER_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Who calls.
 #[derive(Debug, Clone, Copy)]
@@ -116,7 +119,9 @@ impl Calls {
     ) -> Result<(Taken<'a>, Reached<S>), io::ErrorKind> {
         let replicas = lock(balancer).len();
         let (mut tried, mut last) = (Vec::new(), io::ErrorKind::NotFound);
-        for _ in 0..replicas.clamp(*TRIES.start(), *TRIES.end()) {
+        let restart_deadline = Instant::now() + LAUNCHER_RESTART_TIMEOUT;
+        let mut attempts_left = replicas.clamp(*TRIES.start(), *TRIES.end());
+        while attempts_left > 0 {
             let Some(backend) = lock(balancer).take(&tried) else {
                 break;
             };
@@ -127,6 +132,12 @@ impl Calls {
                 Err(_elapsed) => io::ErrorKind::TimedOut.into(),
             };
             tracing::debug!(task.id = %backend.task, %error, "a replica does not answer");
+            // A local replica needs a socket from the launcher. An attempt that waited for a restarting launcher does not count.
+            let awaits_launcher =
+                backend.at.is_none() && self.runtime.is_disconnected() && Instant::now() < restart_deadline;
+            if !(awaits_launcher && error.kind() == io::ErrorKind::TimedOut) {
+                attempts_left -= 1;
+            }
             lock(balancer).failed(backend);
             tried.push(backend);
             last = error.kind();

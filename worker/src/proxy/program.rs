@@ -32,12 +32,18 @@ const UNFITTING: &str = "the worker sent an unexpected message; worker and proxy
 
 type ToWorker = Link<FromProxy, ToProxy>;
 
-/// Runs until the launcher closes its socket, or the node is in another cluster.
+/// Runs until the launcher closes its socket, or the node is in another cluster. With a listening socket, the proxy waits for the next launcher
+/// instead of exiting.
 ///
 /// # Errors
 /// Where the launcher or the worker says what does not fit.
 pub async fn run(launcher: Connection, way_out: WayOut) -> anyhow::Result<()> {
-    let launcher = Launcher::connected(launcher)?; // its events are the worker's
+    // Events are for the worker, so the proxy ignores them.
+    let launcher = if launcher.is_listener() {
+        Launcher::reconnecting(launcher)?
+    } else {
+        Launcher::connected(launcher)?
+    };
     tokio::select! {
         ended = launcher.driver => Ok(ended?),
         ended = carry(launcher.runtime, way_out) => ended,

@@ -26,7 +26,6 @@ use nix::sys::signalfd::SignalFd;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::FileType;
-use rustix::process::Signal;
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io;
@@ -131,7 +130,7 @@ impl Server {
             self.turn();
             phase = self.advance(phase);
             if phase == Phase::Done {
-                self.children.iter_mut().for_each(|it| it.signal(Signal::KILL));
+                self.children.iter_mut().for_each(Child::release);
                 return Ok(());
             }
             self.wait(signals, phase).context("could not wait")?;
@@ -144,6 +143,7 @@ impl Server {
                 let pid = pid.as_raw().cast_unsigned();
                 self.children.iter_mut().for_each(|child| child.ended(pid));
             }
+            self.child(Program::Proxy).check_adopted()?;
         }
     }
 

@@ -1,0 +1,124 @@
+//! A proxy that outlives its launcher, so that published ports stay open during a restart.
+//!
+//! Its standard input is a listening socket in the launcher's state directory, which only root can enter. Each launcher connects to that
+//! socket. The proxy is detached only with `--task-cgroup`, because the owner of that cgroup stops it in the end.
+
+use crate::connection::{Connection, listen};
+use crate::place;
+use crate::sandbox::cgroup::move_process;
+use crate::sandbox::process::Process;
+use crate::tasks::{ProcessId, boot_id};
+use rustix::net::SocketType;
+use rustix::process::Signal;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+const RECORD_FILE: &str = "proxy";
+const SOCKET_FILE: &str = "proxy.sock";
+/// How long a killed proxy may take to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Starts and adopts the detached proxy of one data directory.
+#[derive(Debug)]
+pub(crate) struct DetachedProxy {
+    /// The launcher's state directory.
+    pub state: PathBuf,
+    /// The cgroups that the proxy runs in.
+    pub cgroups: Vec<PathBuf>,
+    /// The proxy's binary.
+    pub binary: PathBuf,
+    /// The user that it runs as.
+    pub uid: u32,
+    /// Its environment variables.
+    pub environment: Vec<(&'static str, OsString)>,
+}
+
+/// What the next launcher needs to recognize the proxy.
+#[derive(Debug, Serialize, Deserialize)]
+struct ProxyRecord {
+    process: ProcessId,
+    boot_id: String,
+    fingerprint: String,
+}
+
+impl DetachedProxy {
+    /// Starts the proxy and connects to it.
+    pub(crate) fn start(&self, mut command: Command) -> io::Result<(Connection, Process)> {
+        let fingerprint = self.fingerprint();
+        let state = File::open(&self.state)?;
+        let socket = socket_path(&state);
+        place::if_there(fs::remove_file(&socket))?;
+        let child = command
+            .stdin(listen(&socket, SocketType::SEQPACKET, 0o600)?)
+            .spawn()?;
+        let process = Process::open(child.id())?;
+        // The proxy opens no port before the connection below, so a crash before the record is written blocks none.
+        move_process(process.pid, &self.cgroups)?;
+        let record = ProxyRecord {
+            process: ProcessId::of(process.pid)?,
+            boot_id: boot_id()?,
+            fingerprint,
+        };
+        place::write(&self.state.join(RECORD_FILE), &serde_json::to_vec(&record)?)?;
+        Ok((Connection::connect(&socket)?, process))
+    }
+
+    /// Connects to the proxy of an earlier launcher, if it runs with the same binary and settings.
+    pub(crate) fn adopt(&self) -> Option<(Connection, Process)> {
+        let record = read_record(&self.state).filter(|record| record.fingerprint == self.fingerprint())?;
+        let process = record.process.open()?;
+        let state = File::open(&self.state).ok()?;
+        Some((Connection::connect(&socket_path(&state)).ok()?, process))
+    }
+
+    /// Returns a value that changes with the binary or the settings. It is a hash because `HTTPS_PROXY` can contain a password.
+    fn fingerprint(&self) -> String {
+        let metadata = fs::metadata(&self.binary).ok();
+        let binary = metadata.map(|file| {
+            (
+                file.dev(),
+                file.ino(),
+                file.size(),
+                file.mtime(),
+                file.mtime_nsec(),
+            )
+        });
+        let hash = Sha256::digest(format!(
+            "{:?}",
+            (binary, self.uid, &self.environment, &self.cgroups)
+        ));
+        format!("{hash:x}")
+    }
+}
+
+/// Kills the detached proxy of a state directory, if one runs, and waits until its ports are closed.
+pub(crate) fn kill(state: &Path) -> io::Result<()> {
+    let Some(process) = read_record(state).and_then(|record| record.process.open()) else {
+        return Ok(());
+    };
+    tracing::info!(pid = process.pid, "stopping the proxy of an earlier launcher");
+    process.signal(Signal::KILL);
+    if !process.ends_within(EXIT_TIMEOUT)? {
+        return Err(io::ErrorKind::TimedOut.into());
+    }
+    Ok(())
+}
+
+/// Returns the record, unless it is from an earlier boot.
+fn read_record(state: &Path) -> Option<ProxyRecord> {
+    let record: ProxyRecord = serde_json::from_slice(&fs::read(state.join(RECORD_FILE)).ok()?).ok()?;
+    (record.boot_id == boot_id().ok()?).then_some(record)
+}
+
+/// Names the socket through a descriptor, because a socket's path is limited to 107 bytes.
+fn socket_path(state: &File) -> PathBuf {
+    format!("/proc/self/fd/{}/{SOCKET_FILE}", state.as_raw_fd()).into()
+}
