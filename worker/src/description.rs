@@ -27,6 +27,7 @@ pub(crate) fn description(facts: &NodeFacts) -> wire::NodeDescription {
         no_calls: !facts.calls,
         offers: facts.offers.iter().map(offer).collect(),
         offers_network: facts.offers_network,
+        sandbox_error: facts.sandbox_error.clone().unwrap_or_default(),
         resources: facts.resources.iter().map(resource).collect(),
         ..Default::default()
     }
