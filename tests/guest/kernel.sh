@@ -15,7 +15,7 @@ QUICK_TESTS=(
     "kernel"
     "sandbox the_first_instruction every_dangerous_system_call secrets_are_files a_memory_hog a_task_calls"
     "exec it_ends_with_its_listener"
-    "volumes a_volume_with_a_size"
+    "volumes a_new_volume_begins"
     "restart a_task_survives"
 )
 # This limit only stops a guest that hangs. It is far above the duration on a busy host.
