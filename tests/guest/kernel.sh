@@ -16,6 +16,7 @@ QUICK_TESTS=(
     "sandbox the_first_instruction every_dangerous_system_call secrets_are_files a_memory_hog a_task_calls"
     "exec it_ends_with_its_listener"
     "volumes a_new_volume_begins"
+    "start three_capabilities"
     "restart a_task_survives"
 )
 # This limit only stops a guest that hangs. It is far above the duration on a busy host.

@@ -42,7 +42,22 @@ fn writable_root_allows_replacing_an_image_directory() {
     if !is_root() {
         return;
     }
-    let mut node = Node::start();
+    assert_replaces_directory(Node::start());
+}
+
+#[test]
+fn writable_root_works_without_loop_devices() {
+    if !is_root() {
+        return;
+    }
+    // The launcher uses no loop device if it cannot see the features of ext4.
+    let script = r#"[ ! -d /sys/fs/ext4 ] || mount -t tmpfs tmpfs /sys/fs/ext4; exec "$@""#;
+    let mut node = Node::start_with(&["unshare", "--mount", "sh", "-c", script, "sh"]);
+    assert!(!node.facts().volume_sizes);
+    assert_replaces_directory(node);
+}
+
+fn assert_replaces_directory(mut node: Node) {
     let mut spec = writable_spec(&mut node, &["replace-directory", "/cache"]);
     for (name, memory_bytes) in [("large", 1 << 40), ("small", 8 << 20)] {
         spec.task = support::task(name);

@@ -65,9 +65,9 @@ fn tmpfs_with(owner: u32, size: u64, further: &[(&str, &str)], attributes: u64) 
 /// Memory that is never swapped. Before Linux 6.4 it has no limit, but what goes in is known, and it is sealed after.
 pub(super) fn unswapped(owner: u32, size: u64) -> io::Result<OwnedFd> {
     unswapped_tmpfs(owner, size).or_else(|_| {
-        let mount = new_mount("ramfs", &[("mode", "0755")], DATA_ONLY)?;
-        give(&mount, "", owner, owner)?;
-        Ok(mount)
+        // ramfs has no uid option, and a launcher in a container lacks CAP_CHOWN. Its root belongs to the user who creates it.
+        let _owner = Owner::become_id(owner);
+        new_mount("ramfs", &[("mode", "0755")], DATA_ONLY)
     })
 }
 
