@@ -48,6 +48,8 @@ x-worker: &worker
     - SYS_ADMIN        # mounts, namespaces and cgroup limits of tasks
     - SETUID           # a task's ids are not the container's: they are written into its user namespace's map,
     - SETGID           # and files are made as them; the worker's user is changed to
+    - DAC_OVERRIDE     # the launcher opens volume directories, which belong to the tasks' users
+    - SYS_PTRACE       # `exec` joins the namespaces of a task with --init, whose PID 1 is not dumpable
   security_opt:
     - "no-new-privileges:true"
     # Docker's filter refuses pivot_root. A task has a filter of its own, far stricter.
@@ -58,7 +60,7 @@ x-worker: &worker
   tmpfs: [/run]        # which id ranges are in use, until the container stops
   healthcheck:
     <<: *health
-    # The container's root may not open the worker's socket: it has no right to other users' files.
+    # The health check needs no privileges, so it runs as the worker's user.
     test: [CMD, bulkhead, health, --user, "1879047936"]
 
 services:

@@ -96,6 +96,16 @@ users=$(for worker in "${workers[@]}"; do task_users "$worker"; done | sort -u)
 [ "$(awk '$1 >= 1879048192' <<<"$users" | wc -l)" = 4 ] || fail "the four tasks are not four users of the tasks' range: $users"
 ok "each task has a user of its own on this machine"
 
+say "A task uses a volume, and exec runs a command in the task"
+# With --init, PID 1 of the task is not dumpable, so exec needs SYS_PTRACE.
+lab service create --name keeper --init --volume kept:/kept web:1
+lab exec keeper -- /bin/bulkhead-probe keep /kept first
+lab service update --force keeper
+kept=$(lab exec keeper -- /bin/bulkhead-probe keep /kept second)
+grep -q 'first second' <<<"$kept" || fail "the new task does not see the data of the previous task: $kept"
+ok "exec wrote to the volume, and the data outlived the task"
+lab service rm --yes keeper
+
 say "The leader is killed"
 running() { ask "$1" service ps web --filter state=running -q | sort; }
 leader=
@@ -154,14 +164,14 @@ done
 ok "managers: a plain user, no capability in any set, a system call filter, a read-only root"
 for worker in "${workers[@]}"; do
     launcher=$(pid_of "$worker")
-    must "$worker: the launcher's capabilities" "$(status "$launcher" CapBnd)" 00000000002000c0 # SYS_ADMIN, SETUID, SETGID
+    must "$worker: the launcher's capabilities" "$(status "$launcher" CapBnd)" 00000000002800c2 # SYS_ADMIN, SYS_PTRACE, SETUID, SETGID, DAC_OVERRIDE
     agent=$(pgrep -P "$launcher" -x bulkhead-worker)
     must "$worker: the worker's user" "$(status "$agent" Uid | cut -f1)" 1879047936
     for set in CapInh CapPrm CapEff CapAmb; do must "$worker: the worker's $set" "$(status "$agent" $set)" $nothing; done
     must "$worker: the worker's seccomp" "$(status "$agent" Seccomp)" 2
     must "$worker: the managers' ticket" "$(docker inspect -f '{{range .Mounts}}{{.Name}} {{end}}' "${id[$worker]}" | grep -c manager || true)" 0
 done
-ok "workers: the launcher has three capabilities, the worker none"
+ok "workers: the launcher has five capabilities, the worker none"
 seen=$(curl -s --max-time 5 "http://$(address worker-2)/inspect")
 for set in CapInh CapPrm CapEff CapBnd CapAmb; do grep -q "\"$set\":\"$nothing\"" <<<"$seen" || fail "a task has capabilities: $seen"; done
 if grep -Eq 'docker|/data/' <<<"$seen"; then fail "a task sees a part of its node: $seen"; fi

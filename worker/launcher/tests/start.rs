@@ -125,7 +125,7 @@ fn what_cannot_be_executed_is_told_and_leaves_nothing() {
     );
 }
 
-/// A worker container is granted no more than this (chaos/compose), so the launcher must do with it.
+/// A task without volumes or `exec` needs only these capabilities. chaos/compose adds two for those features.
 #[test]
 fn three_capabilities_are_enough_for_the_launcher() {
     if !is_root() {
