@@ -1,0 +1,32 @@
+#!/bin/sh
+# Installs or upgrades Bulkhead in /usr/local. The script enables and starts nothing.
+# An upgrade restarts the daemons that are running; tasks keep running.
+set -eu
+
+fail() {
+    echo "install.sh: $1" >&2
+    exit 1
+}
+
+cd "$(dirname "$0")"
+[ "$(id -u)" = 0 ] || fail "the installation needs root; run: sudo $0"
+command -v systemd-sysusers >/dev/null || fail "systemd-sysusers is missing; Bulkhead's units need systemd"
+[ ! -e /usr/bin/bulkhead ] || fail "/usr/bin/bulkhead exists; remove the Bulkhead package first"
+
+# install(1) replaces a file instead of overwriting it, so running processes are not affected.
+while read -r file; do
+    case $file in
+    bin/*) mode=755 ;;
+    *) mode=644 ;;
+    esac
+    install -D -m "$mode" "$file" "/usr/local/$file"
+done <share/bulkhead/manifest
+install -m 755 uninstall.sh /usr/local/share/bulkhead/uninstall.sh
+[ -e /etc/bulkhead/bulkhead.conf ] || install -D -m 644 bulkhead.conf /etc/bulkhead/bulkhead.conf
+
+systemd-sysusers bulkhead.conf
+if [ -d /run/systemd/system ]; then
+    systemctl daemon-reload
+    systemctl try-restart bulkhead-manager.service bulkhead-worker.service
+fi
+echo "Bulkhead is installed. Run 'bulkhead init' to create a cluster, or 'bulkhead join' to join one."

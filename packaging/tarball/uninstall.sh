@@ -1,0 +1,37 @@
+#!/bin/sh
+# Stops all tasks and removes the files that install.sh installed.
+# With --purge, the script also deletes keys, volumes, the configuration and the system user.
+set -eu
+
+MANIFEST=/usr/local/share/bulkhead/manifest
+UNITS="bulkhead-tasks.service bulkhead-worker.service bulkhead-manager.service"
+
+fail() {
+    echo "uninstall.sh: $1" >&2
+    exit 1
+}
+
+case $* in
+'' | --purge) ;;
+*) fail "usage: $0 [--purge]" ;;
+esac
+[ "$(id -u)" = 0 ] || fail "the removal needs root; run: sudo $0 $*"
+[ ! -e /usr/bin/bulkhead ] || fail "a package installed Bulkhead on this host; remove it with the package manager"
+
+if [ -e "$MANIFEST" ]; then
+    # shellcheck disable=SC2086 # UNITS is a list.
+    [ ! -d /run/systemd/system ] || systemctl stop $UNITS
+    if [ -d /var/lib/bulkhead-worker/launcher ]; then
+        /usr/local/bin/bulkhead-launcher --data /var/lib/bulkhead-worker --forget
+    fi
+    sed 's|^|/usr/local/|' "$MANIFEST" | xargs rm -f
+    rm -rf /usr/local/share/bulkhead /usr/local/share/doc/bulkhead
+fi
+if [ "$*" = --purge ]; then
+    for unit in $UNITS; do
+        rm -f /etc/systemd/system/*.wants/"$unit" /etc/systemd/system/*.requires/"$unit"
+    done
+    rm -rf --one-file-system /var/lib/bulkhead-manager /var/lib/bulkhead-worker /run/bulkhead /etc/bulkhead
+    ! getent passwd bulkhead-manager >/dev/null || userdel bulkhead-manager
+fi
+[ ! -d /run/systemd/system ] || systemctl daemon-reload
