@@ -11,7 +11,7 @@ PROGRAMS := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-pr
 # Named one by one: built together with the simulator, they would have its features too, like a clock that can be paused.
 PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-launcher
 
-.PHONY: all setup test test-kernels test-interop test-rotation chaos soak planted fuzz demo compose-image compose-test lint bench bench-log clean
+.PHONY: all setup test test-kernels test-interop test-rotation chaos soak planted fuzz demo compose-image compose-test package test-hosts lint bench bench-log clean
 
 # Builds are in a folder named after the machine's kind; this puts the programs of one where people look for them.
 define link
@@ -119,6 +119,18 @@ compose-image: all
 # The compose cluster, from `up` to `down -v`; needs docker, docker-compose and root.
 compose-test: all
 	BULKHEAD_BIN="$(TARGET_DIR)/release" bash chaos/compose/test.sh
+
+# Builds the Debian package, the tarball and SHA256SUMS in target/package.
+package: all
+	@bash scripts/setup.sh package
+	bash packaging/build.sh "$(TARGET_DIR)/release" "$(TARGET_DIR)/package"
+
+# Checks the package with lintian, then installs it on three emulated Debian 12 guests and follows the tutorial. It needs root.
+# PHASES="boot install form" runs only those phases and leaves the guests running; PHASES=stop stops them.
+test-hosts: package
+	@bash scripts/setup.sh hosts
+	lintian --fail-on error,warning "$(TARGET_DIR)"/package/*.deb
+	bash tests/guest/hosts.sh "$(TARGET_DIR)/package" $(PHASES)
 
 lint: setup
 	cargo fmt --all --check

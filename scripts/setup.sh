@@ -2,6 +2,7 @@
 # Installs what the build needs and a Rust toolchain does not bring: libseccomp's static archive, and a C compiler. With
 # `networks` also what tests take: `ip` and `nft`, which make and cut the networks of chaos runs, and `newuidmap`, for clusters of a plain
 # user. With `demo` what the tour takes. With `guest` it installs QEMU and the tools that tests/guest/kernel.sh needs.
+# The arguments `package` and `hosts` add the tools for `make package` and `make test-hosts`.
 set -eu
 
 fail() { printf 'setup: %s\n' "$1" >&2; exit 1; }
@@ -33,6 +34,19 @@ if [ "${1:-}" = demo ]; then
     # The tour shows more with it.
     [ "$(id -u)" != 0 ] || command -v busybox >/dev/null || missing+=(busybox-static)
     [ "$(id -u)" = 0 ] || command -v newuidmap >/dev/null || missing+=(uidmap)
+fi
+if [ "${1:-}" = package ]; then
+    command -v strip >/dev/null || missing+=(binutils)
+    command -v dpkg-deb >/dev/null || missing+=(dpkg)
+    command -v git >/dev/null || missing+=(git)
+fi
+if [ "${1:-}" = hosts ]; then
+    PATH=$PATH:/usr/sbin:/sbin
+    # Each entry is a command and the package that contains it.
+    for entry in qemu-system-x86_64:qemu-system-x86 mmdebstrap:mmdebstrap lintian:lintian mke2fs:e2fsprogs ip:iproute2 \
+        ssh:openssh-client depmod:kmod cpio:cpio xz:xz-utils pkill:procps curl:curl jq:jq; do
+        command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
+    done
 fi
 [ ${#missing[@]} -eq 0 ] && exit 0
 

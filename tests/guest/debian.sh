@@ -1,0 +1,146 @@
+# shellcheck shell=bash
+# Debian 12 guests with systemd, named server1 to server3. Source lib.sh first.
+# The guests share a network namespace that has no route to other networks. Its host side has the address 192.0.2.1.
+
+NETNS=${NETNS:-bulkhead-hosts}
+SUBNET=192.0.2
+GUEST_PACKAGES=systemd,systemd-sysv,udev,dbus,dbus-user-session,libpam-systemd,apparmor,kmod,iproute2,procps,curl,uidmap
+GUEST_PACKAGES+=,e2fsprogs,openssh-server,busybox-static,passwd,sudo,redis-tools
+# Every wait gives up after this many seconds. The limit only ends a test that hangs.
+WAIT_TIMEOUT=${WAIT_TIMEOUT:-600}
+debian_root=$GUEST_CACHE/debian
+state=$GUEST_CACHE/hosts
+
+fail() {
+    echo "FAILED: $*" >&2
+    exit 1
+}
+
+# Repeats a command until it succeeds: wait_for DESCRIPTION COMMAND...
+wait_for() {
+    local deadline=$((SECONDS + WAIT_TIMEOUT))
+    until "${@:2}" >"$state/wait.log" 2>&1; do
+        [ "$SECONDS" -lt "$deadline" ] || fail "timed out waiting until $1: $(cat "$state/wait.log")"
+        sleep 3
+    done
+}
+
+in_network() { ip netns exec "$NETNS" "$@"; }
+
+guest_address() { echo "$SUBNET.1${1#server}"; }
+
+# Runs a command in a guest: on [USER@]GUEST COMMAND...
+on() { in_network "$state/bin/ssh" "$@"; }
+
+# Builds the disk image, the initramfs and an `ssh` wrapper that knows the guests.
+build_guest_image() {
+    local root=$state/root number
+    fetch_kernel 6.1
+    if [ ! -d "$debian_root" ]; then
+        rm -rf "$debian_root.partial"
+        mmdebstrap --quiet --variant=apt --include="$GUEST_PACKAGES" bookworm "$debian_root.partial"
+        mv "$debian_root.partial" "$debian_root"
+    fi
+    rm -rf "$state"
+    mkdir -p "$state/bin"
+    cp -a "$debian_root" "$root"
+    mkdir -p "$root/lib/modules"
+    cp -a "$kernel_dir/lib/modules/$kernel_release" "$root/lib/modules/"
+
+    chroot "$root" useradd --create-home --shell /bin/bash --password '*' admin
+    echo 'admin ALL=(ALL) NOPASSWD: ALL' >"$root/etc/sudoers.d/admin"
+    ssh-keygen -q -t ed25519 -N '' -C guest -f "$state/key"
+    install -m 644 "$state/key.pub" "$root/etc/ssh/authorized_keys"
+    echo 'AuthorizedKeysFile /etc/ssh/authorized_keys' >"$root/etc/ssh/sshd_config.d/test.conf"
+    echo '/dev/vda / ext4 defaults 0 0' >"$root/etc/fstab"
+    printf '127.0.0.1 localhost\n127.0.1.1 server1 server2 server3\n' >"$root/etc/hosts"
+    # The kernel command line gives each guest its host name and machine ID.
+    rm -f "$root"/etc/{hostname,resolv.conf} "$root/var/lib/dbus/machine-id"
+    : >"$root/etc/machine-id"
+    for number in 1 2 3; do
+        printf '[Match]\nMACAddress=52:54:00:00:00:1%s\n[Network]\nAddress=%s/24\nGateway=%s\nLinkLocalAddressing=no\n' \
+            "$number" "$(guest_address "server$number")" "$SUBNET.1" >"$root/etc/systemd/network/server$number.network"
+        printf 'Host server%s\n    HostName %s\n' "$number" "$(guest_address "server$number")" >>"$state/ssh_config"
+    done
+    chroot "$root" systemctl -q enable systemd-networkd
+    # These units cost emulated CPU time and do not affect Bulkhead.
+    chroot "$root" systemctl -q mask apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer \
+        e2scrub_reap.service fstrim.timer getty.target ldconfig.service systemd-journal-catalog-update.service \
+        apparmor.service systemd-pstore.service sys-kernel-{debug,tracing,config}.mount dev-hugepages.mount modprobe@.service
+    mke2fs -q -t ext4 -E lazy_itable_init=0,lazy_journal_init=0 -d "$root" "$state/base.img" 4G >/dev/null
+    rm -rf "$root"
+
+    create_initramfs_tree "$state/initramfs" virtio_pci virtio_blk virtio_net virtio-rng
+    install -m 755 /dev/stdin "$state/initramfs/init" <<'END'
+#!/bin/sh
+mount -t devtmpfs dev /dev
+for module in $(cat /modules/order); do insmod "/modules/$module"; done
+mount -t ext4 -o ro /dev/vda /new && exec switch_root /new /sbin/init
+END
+    pack_initramfs "$state/initramfs" "$state/initrd"
+
+    # A shared connection saves a key exchange and a login for each command.
+    cat >>"$state/ssh_config" <<END
+Host *
+    User root
+    IdentityFile $state/key
+    BatchMode yes
+    LogLevel error
+    StrictHostKeyChecking no
+    UserKnownHostsFile /dev/null
+    KexAlgorithms curve25519-sha256
+    ConnectTimeout 60
+    ServerAliveInterval 15
+    ControlMaster auto
+    ControlPath /run/$NETNS-%r@%n
+    ControlPersist 10m
+END
+    printf '#!/bin/sh\nexec %s -F "%s" "$@"\n' "$(command -v ssh)" "$state/ssh_config" >"$state/bin/ssh"
+    chmod +x "$state/bin/ssh"
+}
+
+create_network() {
+    local number
+    ip netns add "$NETNS"
+    ip -n "$NETNS" link set lo up
+    ip -n "$NETNS" link add br0 up type bridge
+    ip -n "$NETNS" address add "$SUBNET.1/24" dev br0
+    for number in 1 2 3; do
+        ip -n "$NETNS" tuntap add "server$number" mode tap
+        ip -n "$NETNS" link set "server$number" master br0 up
+    done
+}
+
+# Starts a guest in the background. Its console goes to $state/GUEST.log: power_on GUEST
+power_on() {
+    local guest=$1 number=${1#server}
+    fetch_kernel 6.1
+    [ -e "$state/$guest.img" ] || cp --sparse=always "$state/base.img" "$state/$guest.img"
+    in_network qemu-system-x86_64 -nodefaults -display none -daemonize -pidfile "$state/$guest.pid" \
+        -machine q35 -accel tcg -cpu qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt -smp 1 -m 1536 \
+        -chardev "file,id=console,path=$state/$guest.log,append=on" -serial chardev:console \
+        -netdev "tap,id=net,ifname=$guest,script=no,downscript=no" \
+        -device "virtio-net-pci,netdev=net,romfile=,mac=52:54:00:00:00:1$number" -device virtio-rng-pci \
+        -drive "file=$state/$guest.img,format=raw,if=virtio,cache=unsafe" -kernel "$vmlinuz" -initrd "$state/initrd" \
+        -append "console=ttyS0 quiet mitigations=off cryptomgr.notests systemd.hostname=$guest systemd.machine_id=$(printf %032d "$number")"
+}
+
+close_ssh_connections() {
+    local user
+    for user in root admin; do on -O exit "$user@$1" 2>/dev/null || true; done
+}
+
+# Cuts a guest's power. The guest loses everything that it has not written to its disk: power_off GUEST
+power_off() {
+    [ -e "$state/$1.pid" ] || return 0
+    close_ssh_connections "$1"
+    # QEMU deletes the file when it exits. A file without a lock is stale, and its process ID may be in use again.
+    pkill --logpidfile --pidfile "$state/$1.pid" 2>/dev/null || rm -f "$state/$1.pid"
+    wait_for "$1 is powered off" test ! -e "$state/$1.pid"
+}
+
+stop_guests() {
+    local guest
+    for guest in server1 server2 server3; do power_off "$guest"; done
+    [ ! -e "/run/netns/$NETNS" ] || ip netns delete "$NETNS"
+}

@@ -1,0 +1,315 @@
+#!/usr/bin/env bash
+# Installs the packages on three Debian 12 guests, follows docs/tutorials/three-servers.md, and then disrupts the cluster.
+# Usage: tests/guest/hosts.sh PACKAGE-DIRECTORY [PHASE...]
+# Without phases, the script runs all of them and stops the guests. With phases, the guests keep running until the phase `stop`.
+set -euo pipefail
+. "$(dirname "$0")/lib.sh"
+. "$(dirname "$0")/debian.sh"
+
+PHASES=(boot install form deploy restart upgrade reboot power_cut remove_node purge ssh tarball dev_up)
+GUESTS=(server1 server2 server3)
+TUTORIAL=$repository/docs/tutorials/three-servers.md
+
+pass() { echo "ok: $*"; }
+
+# Prints the block of a tutorial section whose first line names a host: tutorial_block HEADING HOST
+tutorial_block() {
+    awk -v heading="## $1" -v host="$2" '
+        /^## / { in_section = $0 == heading }
+        /^```/ { selected = 0 }
+        in_section && /^# needs:/ && index($0, host) { selected = found = 1 }
+        selected
+        END { exit !found }' "$TUTORIAL" || fail "the tutorial's section '$1' has no block for $2"
+}
+
+# Runs a script in a guest, as a user with sudo rights: run_as_admin GUEST SCRIPT
+run_as_admin() { on -n "admin@$1" "bash -euo pipefail -c ${2@Q}"; }
+
+# Runs a section of the tutorial in a guest: follow HEADING GUEST
+follow() {
+    local block
+    block=$(tutorial_block "$1" "$2")
+    run_as_admin "$2" "$block"
+}
+
+# Runs a command once for each guest, concurrently: for_each_guest COMMAND...
+for_each_guest() {
+    local guest job jobs=() status=0
+    for guest in "${GUESTS[@]}"; do
+        "$@" "$guest" &
+        jobs+=($!)
+    done
+    for job in "${jobs[@]}"; do wait "$job" || status=$?; done
+    return "$status"
+}
+
+# Succeeds if the cluster has exactly COUNT nodes, and each is a ready manager and worker: nodes_are_ready COUNT
+nodes_are_ready() {
+    on server1 bulkhead node ls --format json | jq -es --argjson count "$1" \
+        'flatten | length == $count and all(.state == "ready" and .roles == ["manager", "worker"])'
+}
+
+# Sends one request to the published port of a guest, and prints the visit count: visit GUEST
+visit() {
+    in_network curl -fsS --noproxy '*' --max-time 60 "http://$(guest_address "$1"):8080/cgi-bin/visits" |
+        sed -n 's/^visits: //p' | grep .
+}
+
+# Waits until the web service responds, and checks that Redis has kept its data: expect_visits_above COUNT
+expect_visits_above() {
+    local count
+    wait_for "the web service reaches Redis" visit server1
+    count=$(cat "$state/wait.log")
+    [ "$count" -gt "$1" ] || fail "Redis lost data: the count was $1 and is now $count"
+    pass "the count continues from $1 to $count"
+}
+
+task_process_ids() { on server2 pgrep -x redis-server && on server3 pgrep -ox httpd; }
+
+# Runs a command under a request loop. No request may fail, and no task may restart: without_disruption COMMAND...
+without_disruption() {
+    local before loop guest
+    before=$(task_process_ids)
+    touch "$state/load"
+    while [ -e "$state/load" ]; do
+        for guest in "${GUESTS[@]}"; do visit "$guest" || echo "failed on $guest at $(date +%T)"; done
+        sleep 0.2
+    done >"$state/requests.log" 2>&1 &
+    loop=$!
+    "$@"
+    wait_for "all nodes are ready" nodes_are_ready 3
+    rm "$state/load"
+    wait "$loop"
+    ! grep -B 1 ^failed "$state/requests.log" || fail "requests failed during: $*"
+    [ "$(task_process_ids)" = "$before" ] || fail "tasks restarted during: $*"
+    pass "$(wc -l <"$state/requests.log") requests succeeded, and no task restarted, during: $*"
+}
+
+# Loads a directory into the cluster as an image, in the format of `docker save`: load_image NAME DIRECTORY CONFIG
+load_image() {
+    local archive=$2.archive digest
+    mkdir -p "$archive"
+    tar -C "$2" --owner 0 --group 0 --numeric-owner -cf "$archive/layer.tar" .
+    digest=sha256:$(sha256sum "$archive/layer.tar" | cut -d ' ' -f 1)
+    jq -n --arg digest "$digest" --argjson config "$3" \
+        '{architecture: "amd64", os: "linux", rootfs: {type: "layers", diff_ids: [$digest]}, config: $config}' >"$archive/config.json"
+    jq -n --arg name "$1" '[{Config: "config.json", RepoTags: [$name], Layers: ["layer.tar"]}]' >"$archive/manifest.json"
+    tar -C "$archive" -c manifest.json config.json layer.tar |
+        on server1 'cat >/tmp/image.tar && bulkhead image load /tmp/image.tar'
+}
+
+# The guests cannot reach a registry, so the tutorial's two images are built from Debian's packages.
+load_tutorial_images() {
+    local redis=$state/images/redis busybox=$state/images/busybox file
+    rm -rf "$state/images"
+    # In Debian, redis-server is a link to this binary.
+    install -D "$debian_root/usr/bin/redis-check-rdb" "$redis/bin/redis-server"
+    for file in $(chroot "$debian_root" ldd /usr/bin/redis-check-rdb | grep -o '/[^ ]*'); do
+        chroot "$debian_root" cat "$file" | install -D /dev/stdin "$redis$file"
+    done
+    mkdir "$redis/data"
+    load_image redis:7 "$redis" '{"Entrypoint": ["/bin/redis-server", "--protected-mode", "no"], "WorkingDir": "/data"}'
+
+    install -D "$debian_root/bin/busybox" "$busybox/bin/busybox"
+    for file in sh httpd install nc sed; do ln -s busybox "$busybox/bin/$file"; done
+    load_image busybox:1 "$busybox" '{"Cmd": ["sh"], "Env": ["PATH=/bin"]}'
+}
+
+# Checks that no file, cgroup, mount, process, unit or user of Bulkhead remains: expect_no_traces GUEST
+expect_no_traces() {
+    local traces
+    traces=$(on "$1" sh <<'END'
+find /etc /run /usr /var /sys/fs/cgroup -iname '*bulkhead*' -prune 2>/dev/null
+grep -h bulkhead /etc/passwd /etc/group /proc/mounts
+pgrep -l 'bulkhead|redis-server|httpd'
+systemctl list-units --all --no-legend 'bulkhead*'
+END
+    )
+    [ -z "$traces" ] || fail "the purge left this on $1: $traces"
+    pass "the purge left nothing on $1"
+}
+
+purge_package() {
+    on -n "$1" dpkg --purge bulkhead
+    expect_no_traces "$1"
+}
+
+install_package() {
+    on "admin@$1" "cat >$(basename "$deb")" <"$deb"
+    follow "Install the package" "$1"
+    on "$1" '! pgrep bulkhead && ! systemctl -q is-enabled bulkhead-manager bulkhead-worker' ||
+        fail "the installation started or enabled a unit on $1"
+}
+
+restart_unit() { on -n "$2" systemctl restart "$1"; }
+
+boot_id() { on "$1" cat /proc/sys/kernel/random/boot_id; }
+
+has_rebooted() {
+    local current
+    current=$(boot_id "$1") && [ "$current" != "$2" ]
+}
+
+phase_boot() {
+    local guest
+    stop_guests
+    build_guest_image
+    create_network
+    for guest in "${GUESTS[@]}"; do power_on "$guest"; done
+    for guest in "${GUESTS[@]}"; do wait_for "$guest accepts SSH connections" on "$guest" true; done
+}
+
+phase_install() {
+    for_each_guest install_package
+    pass "the package installs, and starts nothing"
+}
+
+phase_form() {
+    local join_command block guest
+    join_command=$(follow "Create the cluster" server1)
+    [[ $join_command =~ ^sudo\ bulkhead\ join\ BULKHEAD-1-[^[:space:]]+$ ]] || fail "init printed: $join_command"
+    for guest in server2 server3; do
+        block=$(tutorial_block "Join the other servers" "$guest")
+        run_as_admin "$guest" "${block/BULKHEAD-1-…/${join_command##* }}"
+    done
+    wait_for "all nodes are ready" nodes_are_ready 3
+    follow "Check the cluster" server1
+    pass "one command on each guest forms a cluster"
+
+    follow "Create the cluster" server1 >/dev/null
+    run_as_admin server3 "$join_command"
+    on server2 bulkhead doctor
+    wait_for "all nodes are ready" nodes_are_ready 3
+    pass "init and join are idempotent, and doctor accepts a member"
+}
+
+phase_deploy() {
+    load_tutorial_images
+    follow "Deploy Redis" server1
+    follow "Deploy a web service" server1
+    wait_for "the web service reaches Redis" visit server1
+    follow "Send a request" server1 | grep '^visits: [0-9]'
+    pass "the web service on server3 reaches Redis on server2"
+}
+
+phase_restart() {
+    without_disruption for_each_guest restart_unit bulkhead-worker
+    without_disruption for_each_guest restart_unit bulkhead-manager
+}
+
+phase_upgrade() {
+    local before
+    before=$(on server2 systemctl show --value -p InvocationID bulkhead-manager bulkhead-worker | grep .)
+    without_disruption run_as_admin server2 "sudo dpkg --install $(basename "$deb")"
+    ! on server2 systemctl show --value -p InvocationID bulkhead-manager bulkhead-worker | grep -F "$before" ||
+        fail "the upgrade did not restart both units"
+}
+
+phase_reboot() {
+    local count previous_boot
+    count=$(visit server1)
+    previous_boot=$(boot_id server2)
+    # The shutdown can close the connection before the command returns.
+    follow "Reboot a server" server2 || [ $? = 255 ]
+    close_ssh_connections server2
+    wait_for "server2 has rebooted" has_rebooted server2 "$previous_boot"
+    expect_visits_above "$count"
+    on server1 bulkhead service logs db >"$state/redis.log"
+    grep 'Redis is now ready to exit' "$state/redis.log" || fail "Redis logged no clean shutdown; see $state/redis.log"
+    wait_for "all nodes are ready" nodes_are_ready 3
+    pass "Redis shuts down cleanly, and the node returns after a reboot"
+}
+
+phase_power_cut() {
+    local count
+    count=$(visit server1)
+    power_off server2
+    wait_for "cluster status reports the lost manager" on server1 "bulkhead cluster status | grep -i unreachable"
+    power_on server2
+    expect_visits_above "$count"
+    wait_for "all nodes are ready" nodes_are_ready 3
+    pass "the node returns after a power cut"
+}
+
+phase_remove_node() {
+    local count
+    count=$(visit server1)
+    follow "Remove a server" server1
+    follow "Remove a server" server3
+    expect_no_traces server3
+    wait_for "two nodes remain" nodes_are_ready 2
+    expect_visits_above "$count"
+}
+
+phase_purge() {
+    on server2 dpkg --remove bulkhead
+    ! on server2 "pgrep -l 'bulkhead|redis-server|httpd'" || fail "processes run after the removal"
+    on server2 'test -e /var/lib/bulkhead-manager/keys && find /var/lib/bulkhead-worker -name "*.aof" | grep -q .' ||
+        fail "the removal deleted data"
+    pass "the removal stops all processes and keeps the data"
+    for_each_guest purge_package
+}
+
+# The host side of the network acts as the laptop.
+phase_ssh() {
+    local laptop=$state/laptop block
+    rm -rf "$laptop"
+    dpkg-deb --extract "$deb" "$laptop"
+    cp "$deb" "$laptop/"
+    block=$(tutorial_block "Alternative: create the cluster from a laptop" laptop)
+    in_network env -i -C "$laptop" HOME="$laptop" PATH="$state/bin:$laptop/usr/bin:$PATH" bash -euo pipefail -c "$block"
+    wait_for "all nodes are ready" nodes_are_ready 3
+    pass "a laptop forms a cluster over SSH"
+    for_each_guest purge_package
+}
+
+# The remaining phases need one guest.
+phase_tarball() {
+    power_off server2
+    power_off server3
+    on server1 'mkdir -p tarball && tar -xz --strip-components 1 -C tarball && tarball/install.sh' <"$tarball"
+    follow "Create the cluster" server1 >/dev/null
+    wait_for "the node is ready" nodes_are_ready 1
+    pass "the tarball installs a working node"
+    on server1 /usr/local/share/bulkhead/uninstall.sh --purge
+    expect_no_traces server1
+}
+
+phase_dev_up() {
+    local user
+    install_package server1
+    for user in root admin; do
+        on "$user@server1" bash -euo pipefail <<'END'
+bulkhead dev up --managers 1 --workers 1 </dev/null
+bulkhead image pack /bin/busybox -t busybox:1
+bulkhead service create --name web --publish 8080:8080 busybox:1 -- /bin/busybox httpd -f -p 8080 -h /bin
+curl -fsS --head --retry 20 --retry-all-errors --retry-delay 3 http://127.77.0.2:8080/busybox
+bulkhead dev down
+END
+        pass "dev up runs a service with a published port as $user"
+    done
+}
+
+phase_stop() { stop_guests; }
+
+[ $# -gt 0 ] || fail "usage: $0 PACKAGE-DIRECTORY [PHASE...]; the phases are: ${PHASES[*]} stop"
+[ "$(id -u)" = 0 ] || fail "the guests' network needs root; run: sudo make test-hosts"
+deb=$(realpath "$1"/bulkhead_*.deb)
+tarball=$(realpath "$1"/bulkhead-*.tar.gz)
+shift
+# Deleting the file `load` ends the request loop.
+if [ $# = 0 ]; then
+    set -- "${PHASES[@]}"
+    trap 'rm -f "$state/load"; stop_guests' EXIT
+else
+    trap 'rm -f "$state/load"' EXIT
+fi
+for phase in "$@"; do
+    declare -F "phase_$phase" >/dev/null || fail "there is no phase '$phase'; the phases are: ${PHASES[*]} stop"
+done
+for phase in "$@"; do
+    echo "== $phase"
+    started=$SECONDS
+    "phase_$phase"
+    echo "== $phase passed in $((SECONDS - started)) s"
+done
