@@ -63,9 +63,12 @@ pub(crate) struct Create {
     /// A label of the nodes that join with it, key=value
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
     label: Vec<Label>,
-    /// Name of the node that may use the token. If that node exists and lacks the role, the token adds the role to it
+    /// The name that the joining node gets; no other node may use the ticket
     #[arg(long, value_name = "NAME")]
     for_node: Option<String>,
+    /// Adds the role to this existing node, which runs only a worker or only a manager
+    #[arg(long, value_name = "NODE", conflicts_with_all = ["for_node", "uses"])]
+    add_to_node: Option<String>,
     /// A node that joins with it waits for 'bulkhead node approve'
     #[arg(long)]
     approve: bool,
@@ -80,6 +83,7 @@ impl Create {
             uses,
             label: Vec::new(),
             for_node: None,
+            add_to_node: None,
             approve: false,
         }
     }
@@ -128,7 +132,10 @@ pub(crate) async fn run(verb: TicketVerb, app: &mut App<'_>) -> Result<(), Refus
 }
 
 /// Asks the cluster for a ticket.
-async fn issue(connection: &mut Connection, options: &Create) -> Result<CreateTicketResponse, Refusal> {
+pub(crate) async fn issue(
+    connection: &mut Connection,
+    options: &Create,
+) -> Result<CreateTicketResponse, Refusal> {
     let request = CreateTicketRequest {
         request_id: text::new_id().to_vec(),
         ticket_id: text::new_id().to_vec(),
@@ -138,6 +145,7 @@ async fn issue(connection: &mut Connection, options: &Create) -> Result<CreateTi
         labels: options.label.clone(),
         for_node: options.for_node.clone().unwrap_or_default(),
         approve: options.approve,
+        add_to_node: options.add_to_node.clone().unwrap_or_default(),
     };
     connection
         .change("cluster ticket", request, Control::create_ticket)
@@ -150,14 +158,14 @@ pub(crate) async fn issue_for(connection: &mut Connection, role: Role, uses: u32
     Ok(Zeroizing::new(std::mem::take(&mut answer.ticket)))
 }
 
-/// Creates a single-use token for the node `name`. If that node exists and lacks the role, the token adds the role to it.
+/// Creates a single-use token that adds a role to the machine of an existing node.
 pub(crate) async fn issue_for_node(
     connection: &mut Connection,
     role: Role,
-    name: &str,
+    node_id: &[u8],
 ) -> Result<Ticket, Refusal> {
     let options = Create {
-        for_node: Some(name.to_owned()),
+        add_to_node: Some(text::id(node_id)),
         ..Create::for_uses(role, 1)
     };
     Ok(Zeroizing::new(issue(connection, &options).await?.ticket))

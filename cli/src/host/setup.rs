@@ -234,7 +234,7 @@ async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String,
     }
     if Daemon::Worker.start().await?.phase() == Phase::Uninitialised {
         // The worker gets its own single-use token, so that it never sees one that admits a manager.
-        let token = ticket::issue_for_node(&mut connection, wire::Role::Worker, &manager.name).await?;
+        let token = ticket::issue_for_node(&mut connection, wire::Role::Worker, &manager.node_id).await?;
         let request = JoinRequest {
             ticket: token.to_string(),
             ..Default::default()

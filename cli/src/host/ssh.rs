@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use bulkhead_proto::limits::{MANAGER_PORT, TICKET_BYTES};
-use bulkhead_proto::wire::{Node, Role};
+use bulkhead_proto::wire::{Kind, Node, Role};
 use clap::Args;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
@@ -16,6 +16,7 @@ use super::Daemon;
 use super::setup::{NodeOptions, token_hints};
 use crate::app::App;
 use crate::cluster::ticket;
+use crate::connection::removal;
 use crate::refusal::{Code, OrRefuse as _, Refusal};
 
 /// Bytes that are kept of a remote command's stdout.
@@ -109,14 +110,15 @@ pub(crate) async fn add(options: AddOptions, app: &mut App<'_>) -> Result<(), Re
     // Fails before anything is installed if the cluster is unreachable.
     connection.all::<Node>().await?;
     install(&options.destination, options.package.as_deref(), app).await?;
-    let token = match &options.node.name {
-        Some(name) => ticket::issue_for_node(&mut connection, options.role, name).await?,
-        None => ticket::issue_for(&mut connection, options.role, 1).await?,
-    };
+    let mut issued = ticket::issue(&mut connection, &ticket::Create::for_uses(options.role, 1)).await?;
+    let token = Zeroizing::new(std::mem::take(&mut issued.ticket));
     let command = bulkhead_command(&["join", "--token-file", "-"], Some(&options.node))?;
-    run(&options.destination, &command, token.as_bytes(), app)
-        .await
-        .map(drop)
+    let joined = run(&options.destination, &command, token.as_bytes(), app).await;
+    // The token is still valid if the join failed, or if the server was already a member.
+    let revoked = connection
+        .remove("join token", removal(Kind::Ticket, &issued.id))
+        .await;
+    joined.and(revoked)
 }
 
 async fn install(destination: &str, package: Option<&Path>, app: &mut App<'_>) -> Result<(), Refusal> {

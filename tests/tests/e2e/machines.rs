@@ -10,7 +10,7 @@ fn machine_with_two_roles_is_listed_labeled_demoted_and_removed_as_one() {
     }
     let lab = Lab::up(2, 2);
     let manager = Spawned::manager(&lab, "second-role");
-    let token = lab.ok("cluster ticket create --role manager --for-node worker-1 -q");
+    let token = lab.ok("cluster ticket create --role manager --add-to-node worker-1 -q");
     // The command names no manager: the addresses are in the token.
     let socket = manager.socket();
     let join = format!(
