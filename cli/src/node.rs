@@ -86,6 +86,9 @@ pub(crate) enum NodeVerb {
         /// Allows it for a voting manager that is lost for good
         #[arg(long)]
         force: bool,
+        /// Quarantines only the worker of a machine that is also a manager
+        #[arg(long)]
+        worker_only: bool,
     },
     /// Turns standbys into managers, and waits until they vote
     Promote(Waited),
@@ -114,6 +117,9 @@ pub(crate) enum NodeVerb {
         /// Keeps the key ring and the root; only for a manager whose disk nobody else could read
         #[arg(long)]
         clean: bool,
+        /// Removes only the worker of a machine that is also a manager
+        #[arg(long)]
+        worker_only: bool,
     },
 }
 
@@ -194,12 +200,21 @@ pub(crate) async fn run(verb: NodeVerb, app: &mut App<'_>) -> Result<(), Refusal
         NodeVerb::Drain(options) => drain(app, options).await,
         NodeVerb::Pause(which) => change(app, &which.selectors, making(Availability::Pause)).await,
         NodeVerb::Activate(which) => change(app, &which.selectors, making(Availability::Active)).await,
-        NodeVerb::Quarantine { which, force } => quarantine(app, which.selectors, force).await,
+        NodeVerb::Quarantine {
+            which,
+            force,
+            worker_only,
+        } => quarantine(app, which.selectors, force, worker_only).await,
         NodeVerb::Promote(it) => role::promote(app, it.which.selectors, it.waiting).await,
         NodeVerb::Demote { node, clean, waiting } => role::demote(app, node, clean, waiting).await,
         NodeVerb::Approve(it) => judge(app, it.nodes, NodeChange::Approve).await,
         NodeVerb::Reject(it) => judge(app, it.nodes, NodeChange::Reject).await,
-        NodeVerb::Rm { which, force, clean } => remove(app, which.selectors, force, clean).await,
+        NodeVerb::Rm {
+            which,
+            force,
+            clean,
+            worker_only,
+        } => remove(app, which.selectors, force, clean, worker_only).await,
     }
 }
 
@@ -261,18 +276,30 @@ async fn judge(app: &mut App<'_>, nodes: Vec<String>, change: NodeChange) -> Res
 }
 
 /// Removes nodes for ever, and says what they may still know.
-async fn remove(app: &mut App<'_>, nodes: Vec<String>, force: bool, clean: bool) -> Result<(), Refusal> {
+async fn remove(
+    app: &mut App<'_>,
+    nodes: Vec<String>,
+    force: bool,
+    clean: bool,
+    worker_only: bool,
+) -> Result<(), Refusal> {
     app.confirm(&format!("Remove {} for ever?", nodes.join(", ")))?;
     let mut connection = app.connect()?;
     for selector in nodes {
         let place = format!("node {selector}");
-        let machine = Machine::get(&mut connection, &selector).await?;
+        let machine = Machine::get(&mut connection, &selector)
+            .await?
+            .narrow(worker_only)?;
         let node = &machine.node;
         let is_demoted = role::leave_quorum(app, &mut connection, &machine, force, clean).await?;
+        // The leader may have removed the manager's record during the demotion.
+        let current = Machine::get(&mut connection, &text::id(&node.id))
+            .await?
+            .narrow(worker_only)?;
         let request = RemoveRequest {
             force,
             clean,
-            ..removal(Kind::Node, &node.id)
+            ..removal(Kind::Node, &current.manager().id)
         };
         connection.remove(&place, request).await?;
         app.print_id(&node.id)?;
@@ -288,13 +315,21 @@ async fn remove(app: &mut App<'_>, nodes: Vec<String>, force: bool, clean: bool)
 }
 
 /// Cuts nodes off, and says which secrets are no secrets any more.
-async fn quarantine(app: &mut App<'_>, nodes: Vec<String>, force: bool) -> Result<(), Refusal> {
+async fn quarantine(
+    app: &mut App<'_>,
+    nodes: Vec<String>,
+    force: bool,
+    worker_only: bool,
+) -> Result<(), Refusal> {
     app.confirm(&format!("Cut off {} for ever?", nodes.join(", ")))?;
     for selector in nodes {
         let mut connection = app.connect()?;
-        let node: Node = connection.get(&selector).await?;
-        // By its id: see [`removal`].
-        let id = text::id(&node.id);
+        let machine = Machine::get(&mut connection, &selector)
+            .await?
+            .narrow(worker_only)?;
+        let node = &machine.node;
+        // By its id: see [`removal`]. The manager's id selects the whole machine.
+        let id = text::id(&machine.manager().id);
         tell(&mut connection, &id, NodeChange::Quarantine, (force, false)).await?;
         app.print_id(&node.id)?;
         let held = held_secrets(&mut connection, &selector).await?;
@@ -306,6 +341,9 @@ async fn quarantine(app: &mut App<'_>, nodes: Vec<String>, force: bool) -> Resul
                  'bulkhead secret rotate NAME FILE' also replaces the tasks that use it"
             ),
         });
+        if machine.companion.is_some() && machine.manager().role() == Role::Manager {
+            exposed_by_manager(&mut connection, app).await?;
+        }
     }
     Ok(())
 }

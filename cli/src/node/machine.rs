@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::wire::{ClusterStatus, Node, NodeStatus};
+use bulkhead_proto::wire::{ClusterStatus, Node, NodeStatus, Role};
 use serde_json::Value;
 
 use crate::connection::Connection;
 use crate::output::text;
-use crate::refusal::Refusal;
+use crate::refusal::{Code, Refusal};
 
 /// The JSON fields of a machine that come from its manager's record.
 const MANAGER_FIELDS: [&str; 6] = ["role", "address", "leader", "wanted_role", "voter", "member_id"];
@@ -54,6 +54,24 @@ impl Machine {
         Ok(Self {
             node,
             companion: Some(companion),
+        })
+    }
+
+    /// Drops the manager's record if `worker_only` is set, which requires a worker.
+    pub(crate) fn narrow(self, worker_only: bool) -> Result<Self, Refusal> {
+        if worker_only && self.node.role() != Role::Worker {
+            let reason = format!("node {} has no worker", self.node.name);
+            return Err(Refusal::new(
+                Code::Invalid,
+                "--worker-only",
+                reason,
+                "omit the flag",
+            ));
+        }
+        let companion = self.companion.filter(|_| !worker_only);
+        Ok(Self {
+            node: self.node,
+            companion,
         })
     }
 

@@ -3,7 +3,7 @@
 //! Only `apply` writes the link, so both records always agree. A link requires a join token that was created for it:
 //! `node.role == manager` can guard a secret, so a node must not be able to claim a companion.
 
-use bulkhead_proto::wire::{Node, Rejection, RejectionCode, Ticket};
+use bulkhead_proto::wire::{Node, Rejection, RejectionCode, Role, Ticket};
 
 use super::{Run, reject};
 use crate::state::{IntoObject as _, Key, State, Stored as _};
@@ -15,10 +15,11 @@ impl Run<'_> {
         // A recovery creates the record of the surviving manager again, in the transaction that raises the epoch.
         let epoch = |state: &State| state.cluster().map(|cluster| cluster.epoch);
         let is_recovery = epoch(&self.state) > epoch(self.before);
-        let is_granted = is_recovery || token.is_some_and(|token| token.companion_id == node.companion_id);
+        let is_granted = token.is_some_and(|token| token.companion_id == node.companion_id);
         let first = self.state.by_id::<Node>(&node.companion_id);
-        let first = first
-            .filter(|first| is_granted && first.name == node.name && first.accepts_companion(node.role()));
+        let first = first.filter(|first| {
+            is_recovery || (is_granted && first.name == node.name && first.accepts_companion(node.role()))
+        });
         let Some(first) = first else {
             return reject(
                 RejectionCode::Ticket,
@@ -28,24 +29,36 @@ impl Run<'_> {
         };
         node.companion_role = first.role;
         // A manager's record releases the name here, before the worker's record takes it.
-        self.update_companion(&node.companion_id, Some(&node))?;
+        self.update_companion(&node)?;
         self.put(key, node.into_object())
     }
 
-    /// Makes the record `id`, if it exists, refer to `companion`. `None` removes the link.
-    pub(super) fn update_companion(&mut self, id: &[u8], companion: Option<&Node>) -> Result<(), Rejection> {
-        let Some((key, record)) = self
-            .state
-            .by_id::<Node>(id)
-            .and_then(|record| Some((record.key()?, record)))
-        else {
+    /// Makes the other record of `node`'s machine, if there is one, refer to `node` and its current role.
+    pub(super) fn update_companion(&mut self, node: &Node) -> Result<(), Rejection> {
+        self.edit_companion(node, |record| {
+            record.companion_id.clone_from(&node.id);
+            record.companion_role = node.role;
+        })
+    }
+
+    /// Leaves the name and the labels of a machine with its other record after `removed` was deleted.
+    pub(super) fn unlink_companion(&mut self, removed: &Node) -> Result<(), Rejection> {
+        self.edit_companion(removed, |record| {
+            record.companion_id.clear();
+            record.companion_role = Role::Unspecified.into();
+            // Otherwise a worker could leave and rejoin to regain a label that an operator removed.
+            if removed.holds_name() {
+                record.labels.clone_from(&removed.labels);
+            }
+        })
+    }
+
+    fn edit_companion(&mut self, node: &Node, edit: impl FnOnce(&mut Node)) -> Result<(), Rejection> {
+        let record = self.state.by_id::<Node>(&node.companion_id);
+        let Some((key, mut record)) = record.and_then(|record| Some((record.key()?, record.clone()))) else {
             return Ok(());
         };
-        let updated = Node {
-            companion_id: companion.map(|node| node.id.clone()).unwrap_or_default(),
-            companion_role: companion.map(|node| node.role).unwrap_or_default(),
-            ..record.clone()
-        };
-        self.put(key, updated.into_object())
+        edit(&mut record);
+        self.put(key, record.into_object())
     }
 }
