@@ -105,7 +105,8 @@ impl<'a> App<'a> {
 
     /// A conversation with the program behind `--socket`.
     pub(crate) fn program(&self) -> Result<Connection, Refusal> {
-        let packaged = Some(Daemon::Manager.socket()).filter(|socket| socket.exists());
+        let packaged =
+            Some(Daemon::Manager.socket()).filter(|socket| self.global.context.is_none() && socket.exists());
         let Some(path) = self.global.socket.as_ref().or(packaged.as_ref()) else {
             let reason = "this command talks to one program";
             let help = "name the socket of a program on this machine: --socket DIR/manager.sock, \

@@ -26,7 +26,7 @@ use crate::app::App;
 use crate::command::duration_in;
 use crate::connection::{Connection, READ_LOG, answer};
 use crate::health;
-use crate::host::Daemon;
+use crate::host::{self, Daemon};
 use crate::output::text;
 use crate::refusal::{Code, OrRefuse as _, Refusal};
 
@@ -286,7 +286,10 @@ pub(crate) fn new_key() -> Result<(Key, Vec<u8>), Refusal> {
 async fn leave(force: bool, app: &mut App<'_>) -> Result<(), Refusal> {
     app.confirm("Take this node out of its cluster for ever?")?;
     let mut daemons = Vec::new();
-    if app.global.socket.is_none() {
+    if app.global.socket.is_none() && app.global.context.is_none() {
+        if !force {
+            host::check_may_leave().await?;
+        }
         // The worker leaves first, because it may need the local manager to tell the cluster.
         for daemon in [Daemon::Worker, Daemon::Manager] {
             daemons.extend(daemon.membership().await.map(|_| daemon.connect()));

@@ -9,4 +9,4 @@ pub(crate) mod doctor;
 pub(crate) mod setup;
 pub(crate) mod ssh;
 
-pub(crate) use daemon::Daemon;
+pub(crate) use daemon::{Daemon, check_may_leave};

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{LocalStatus, Phase};
+use bulkhead_proto::wire::{LocalStatus, Phase, Role};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
@@ -122,6 +122,13 @@ impl Daemon {
         Refusal::new(Code::NotReady, self.unit(), reason, help)
     }
 
+    /// Returns whether the unit is enabled although the daemon does not respond.
+    pub(super) async fn is_unresponsive(self) -> bool {
+        let mut command = Command::new("systemctl");
+        command.args(["is-enabled", "--quiet", &self.unit()]);
+        self.status().await.is_err() && command.output().await.is_ok_and(|output| output.status.success())
+    }
+
     async fn systemctl(self, verb: &str) -> Result<(), Refusal> {
         let unit = self.unit();
         let help = format!("check that the Bulkhead package is installed, and read 'journalctl -u {unit}'");
@@ -136,4 +143,43 @@ impl Daemon {
         let reason = String::from_utf8_lossy(&output.stderr);
         Err(Refusal::new(Code::HostUnfit, unit, reason.trim(), help))
     }
+}
+
+/// Fails if only one of this host's daemons could leave the cluster, before either one has left.
+pub(crate) async fn check_may_leave() -> Result<(), Refusal> {
+    for daemon in Daemon::ALL {
+        if daemon.is_unresponsive().await {
+            let help = format!("run 'systemctl start {}' first", daemon.unit());
+            return Err(Refusal::new(
+                Code::NotReady,
+                daemon.unit(),
+                "the daemon does not respond",
+                help,
+            ));
+        }
+    }
+    if Daemon::Manager
+        .membership()
+        .await
+        .is_none_or(|status| status.role() != Role::Manager)
+    {
+        return Ok(());
+    }
+    let status = Daemon::Manager.connect().status().await?;
+    let others = || {
+        status
+            .members
+            .iter()
+            .filter(|member| member.voter && member.node_id != status.node_id)
+    };
+    if others().filter(|member| member.reachable).count() > others().count() / 2 {
+        return Ok(());
+    }
+    let help = "add or start other managers first, or repeat with --force to give up the cluster's quorum";
+    Err(Refusal::new(
+        Code::Unsafe,
+        "cluster leave",
+        "the remaining managers would have no quorum",
+        help,
+    ))
 }

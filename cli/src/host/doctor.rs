@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bulkhead_identity::tls;
 use bulkhead_proto::limits::CLOCK_SKEW;
-use bulkhead_proto::wire::LocalStatus;
+use bulkhead_proto::wire::{LocalStatus, Phase};
 use clap::Args;
 use futures::future::join_all;
 use nix::sys::statfs::{self, FsType};
@@ -105,7 +105,7 @@ pub(crate) async fn run(options: DoctorOptions, app: &mut App<'_>) -> Result<(),
             joined.push(daemon);
             daemons.push(check_daemon(daemon, &status));
             managers.extend(status.managers);
-        } else if daemon.status().await.is_err() && is_enabled(daemon).await {
+        } else if daemon.is_unresponsive().await {
             let fix = format!(
                 "read 'journalctl -u {0}', then run 'systemctl start {0}'",
                 daemon.unit()
@@ -179,8 +179,12 @@ async fn check_host(daemons: &[Daemon], manager_port: u16) -> Vec<Finding> {
     }
     for &daemon in daemons {
         findings.push(check_data_directory(daemon.data_directory()));
-        // A daemon that has joined holds its port itself.
-        if daemon.membership().await.is_none() {
+        // A daemon that is joining or has joined holds its port itself.
+        let phase = daemon
+            .status()
+            .await
+            .map_or(Phase::Uninitialised, |status| status.phase());
+        if phase == Phase::Uninitialised {
             findings.push(check_port(if daemon == Daemon::Manager {
                 manager_port
             } else {
@@ -378,10 +382,6 @@ async fn check_manager(address: &str) -> Finding {
         return Finding::error("clock", detail, "synchronize both clocks with NTP");
     }
     Finding::ok(CHECK, format!("{address} responds"))
-}
-
-async fn is_enabled(daemon: Daemon) -> bool {
-    succeeds("systemctl", &["is-enabled", "--quiet", &daemon.unit()]).await
 }
 
 async fn succeeds(program: &str, arguments: &[&str]) -> bool {

@@ -133,6 +133,9 @@ pub(crate) async fn init(options: InitOptions, app: &mut App<'_>) -> Result<(), 
         _ => app.say("This host is already a manager; no new cluster was created."),
     }
     let name = finish_manager(node, app).await?;
+    if app.global.quiet {
+        return app.print_id(&Daemon::Manager.status().await?.cluster_id);
+    }
     let token = ticket::issue_for(
         &mut Daemon::Manager.connect(),
         wire::Role::Manager,
@@ -152,13 +155,15 @@ pub(crate) async fn join(options: JoinOptions, app: &mut App<'_>) -> Result<(), 
     let node = &options.node;
     let daemons = daemons_for(hints.role, node)?;
     require_root("join")?;
-    check_no_other_cluster(Some(&hints)).await?;
+    check_no_other_cluster(Some(&hints.cluster.to_wire())).await?;
     let first = daemons[0];
     let has_joined = first.membership().await.is_some();
     // The addresses in an old token may be outdated, and a member no longer needs them.
     let managers = if has_joined { &[][..] } else { &hints.managers };
     doctor::preflight(daemons, node.manager_port(), managers, app).await?;
     first.start().await?;
+    // A daemon that was stopped reports its cluster only now.
+    check_no_other_cluster(Some(&hints.cluster.to_wire())).await?;
     if first.settle().await?.phase() == Phase::Uninitialised {
         let mut request = JoinRequest {
             ticket: token.to_string(),
@@ -167,6 +172,10 @@ pub(crate) async fn join(options: JoinOptions, app: &mut App<'_>) -> Result<(), 
             ..Default::default()
         };
         if first == Daemon::Manager {
+            // On a worker's host, only a token that adds the manager to that node succeeds.
+            if let Some(worker) = Daemon::Worker.membership().await {
+                request.name = worker.name;
+            }
             request.advertise = match &node.advertise {
                 Some(address) => address.clone(),
                 None => address::toward(&hints.managers).await?,
@@ -241,7 +250,16 @@ async fn finish_manager(node: &NodeOptions, app: &mut App<'_>) -> Result<String,
         };
         enroll(Daemon::Worker, request, app).await?;
     }
-    Ok(wait_ready(Daemon::Worker, node).await?.name)
+    check_no_other_cluster(Some(&manager.cluster_id)).await?;
+    let worker = wait_ready(Daemon::Worker, node).await?;
+    let record: Node = connection.get(&text::id(&manager.node_id)).await?;
+    if record.companion_id != worker.node_id {
+        return Err(already_member(&format!(
+            "its worker '{}' and its manager are separate nodes",
+            worker.name
+        )));
+    }
+    Ok(worker.name)
 }
 
 /// Has a daemon join, and shows its steps.
@@ -288,11 +306,11 @@ async fn wait_ready(daemon: Daemon, node: &NodeOptions) -> Result<LocalStatus, R
     Ok(status)
 }
 
-/// Fails if a daemon of this host belongs to a cluster other than the token's.
-async fn check_no_other_cluster(token: Option<&JoinHints>) -> Result<(), Refusal> {
+/// Fails if a daemon of this host belongs to a cluster other than the expected one.
+async fn check_no_other_cluster(expected: Option<&[u8]>) -> Result<(), Refusal> {
     for daemon in Daemon::ALL {
         if let Some(status) = daemon.membership().await
-            && token.is_none_or(|hints| hints.cluster.to_wire() != status.cluster_id)
+            && expected != Some(&status.cluster_id)
         {
             let cluster = text::id(&status.cluster_id);
             return Err(already_member(&format!(

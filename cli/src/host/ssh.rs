@@ -60,17 +60,16 @@ pub(super) async fn init(
     app: &mut App<'_>,
 ) -> Result<(), Refusal> {
     install(destination, package, app).await?;
-    // Without progress output, the server does not explain a manager token that this command never shows.
-    let command = bulkhead_command(&["init", "--progress", "none"], Some(node))?;
-    let join_line = run(destination, &command, b"", app).await?;
-    let hints = token_hints(join_line.split_whitespace().last().unwrap_or_default())?;
+    // With --quiet, the server prints the cluster's id and creates no manager token.
+    let command = bulkhead_command(&["init", "--quiet"], Some(node))?;
+    let cluster_id = run(destination, &command, b"", app).await?;
 
     let (contexts, name) = (app.contexts(), app.new_context_name());
     let existing = contexts.find(Some(&name)).ok();
     let is_current = existing.is_some_and(|context| {
         context
             .subject()
-            .is_ok_and(|(cluster, _)| cluster == hints.cluster)
+            .is_ok_and(|(cluster, _)| cluster.to_string() == cluster_id.trim())
     });
     if !is_current {
         let context = contexts.create(&name)?;
@@ -83,8 +82,9 @@ pub(super) async fn init(
             let token = run(destination, &bulkhead_command(&create, None)?, b"", app).await?;
             // Behind NAT, this machine may reach the server only by the name that ssh used.
             let host = destination.rsplit('@').next().unwrap_or(destination);
-            let mut addresses = vec![format!("{host}:{MANAGER_PORT}")];
-            addresses.splice(..0, hints.managers.iter().take(1).cloned());
+            let mut addresses = token_hints(&token)?.managers;
+            addresses.truncate(1);
+            addresses.push(format!("{host}:{MANAGER_PORT}"));
             let user = app.environment.user.clone();
             Box::pin(context.enrol(token.trim(), addresses, user, &mut app.progress())).await
         };
