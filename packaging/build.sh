@@ -68,6 +68,7 @@ build_deb() {
     mv "$root/usr/lib/systemd" "$root/lib/"
     mv "$root/usr/share/zsh/site-functions" "$root/usr/share/zsh/vendor-completions"
     install -D -m 644 "$packaging/bulkhead.conf" "$root/etc/bulkhead/bulkhead.conf"
+    install -D -m 644 "$packaging/debian/needrestart.conf" "$root/etc/needrestart/conf.d/bulkhead.conf"
     install -D -m 644 "$packaging/debian/lintian-overrides" "$root/usr/share/lintian/overrides/bulkhead"
     install -m 644 "$packaging/debian/copyright" "$root/usr/share/doc/bulkhead/"
     gzip -9n <"$repository/CHANGELOG.md" >"$root/usr/share/doc/bulkhead/NEWS.gz"
@@ -82,7 +83,7 @@ build_deb() {
     control=${control/@MAINTAINER@/"$maintainer"}
     control=${control/@INSTALLED_SIZE@/"$(du -sk --apparent-size "$root" | cut -f 1)"}
     echo "$control" >"$root/DEBIAN/control"
-    echo /etc/bulkhead/bulkhead.conf >"$root/DEBIAN/conffiles"
+    printf '%s\n' /etc/bulkhead/bulkhead.conf /etc/needrestart/conf.d/bulkhead.conf >"$root/DEBIAN/conffiles"
     install -m 755 -t "$root/DEBIAN" "$packaging"/debian/{postinst,prerm,postrm}
     (cd "$root" && find lib usr -type f | LC_ALL=C sort | xargs md5sum >DEBIAN/md5sums)
     # gzip unpacks several times faster than xz, which matters on a small server.

@@ -31,7 +31,14 @@ if [ "$*" = --purge ]; then
     for unit in $UNITS; do
         rm -f /etc/systemd/system/*.wants/"$unit" /etc/systemd/system/*.requires/"$unit"
     done
-    rm -rf --one-file-system /var/lib/bulkhead-manager /var/lib/bulkhead-worker /run/bulkhead /etc/bulkhead
+    for directory in /var/lib/bulkhead-manager /var/lib/bulkhead-worker /etc/bulkhead; do
+        [ -d "$directory" ] || continue
+        find "$directory/" -xdev -mindepth 1 -delete
+        # A mount point or a symbolic link stays, empty.
+        rmdir "$directory" 2>/dev/null || true
+    done
+    # Other launchers, such as those of "bulkhead dev up", may still have claims here.
+    [ ! -d /run/bulkhead ] || find /run/bulkhead -depth -type d -empty -delete
     ! getent passwd bulkhead-manager >/dev/null || userdel bulkhead-manager
 fi
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
