@@ -23,7 +23,7 @@ tutorial_block() {
 }
 
 # Runs a script in a guest, as a user with sudo rights: run_as_admin GUEST SCRIPT
-run_as_admin() { on -n "admin@$1" "bash -euo pipefail -c ${2@Q}"; }
+run_as_admin() { on -n "admin@$1" "bash --norc -euo pipefail -c ${2@Q}"; }
 
 # Runs a section of the tutorial in a guest: follow HEADING GUEST
 follow() {
@@ -279,7 +279,7 @@ phase_dev_up() {
     local user
     install_package server1
     for user in root admin; do
-        on "$user@server1" bash -euo pipefail <<'END'
+        on "$user@server1" bash --norc -euo pipefail <<'END'
 bulkhead dev up --managers 1 --workers 1 </dev/null
 bulkhead image pack /bin/busybox -t busybox:1
 bulkhead service create --name web --publish 8080:8080 busybox:1 -- /bin/busybox httpd -f -p 8080 -h /bin
