@@ -64,7 +64,7 @@ expect_visits_above() {
     pass "the count continues from $1 to $count"
 }
 
-task_process_ids() { on server2 pgrep -x redis-server && on server3 pgrep -ox httpd; }
+task_process_ids() { on server2 pgrep -x redis-server && on server3 "pgrep -of '^httpd'"; }
 
 # Runs a command under a request loop. No request may fail, and no task may restart: without_disruption COMMAND...
 without_disruption() {
@@ -111,7 +111,7 @@ load_tutorial_images() {
     load_image redis:7 "$redis" '{"Entrypoint": ["/bin/redis-server", "--protected-mode", "no"], "WorkingDir": "/data"}'
 
     install -D "$debian_root/bin/busybox" "$busybox/bin/busybox"
-    for file in sh httpd install nc sed; do ln -s busybox "$busybox/bin/$file"; done
+    for file in sh mkdir cp chmod httpd nc sed; do ln -s busybox "$busybox/bin/$file"; done
     load_image busybox:1 "$busybox" '{"Cmd": ["sh"], "Env": ["PATH=/bin"]}'
 }
 
