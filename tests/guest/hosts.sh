@@ -45,6 +45,8 @@ for_each_guest() {
 
 # Succeeds if the cluster has exactly COUNT nodes, and each is a ready manager and worker: nodes_are_ready COUNT
 nodes_are_ready() {
+    # A manager without a quorum lists outdated states, so the managers are checked first.
+    on server1 bulkhead cluster status | grep "^managers *$1 of $1 reachable" || return 1
     on server1 bulkhead node ls --format json | jq -es --argjson count "$1" \
         'flatten | length == $count and all(.state == "ready" and .roles == ["manager", "worker"])'
 }
@@ -224,7 +226,7 @@ phase_power_cut() {
     local count
     count=$(visit server1)
     power_off server2
-    wait_for "cluster status reports the lost manager" on server1 "bulkhead cluster status | grep -i unreachable"
+    wait_for "cluster status reports the lost manager" on server1 "bulkhead cluster status | grep '^server2 .*unreachable'"
     power_on server2
     expect_visits_above "$count"
     wait_for "all nodes are ready" nodes_are_ready 3
