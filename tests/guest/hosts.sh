@@ -123,7 +123,7 @@ expect_no_traces() {
     traces=$(on "$1" sh <<'END'
 find /etc /run /usr /var /sys/fs/cgroup -iname '*bulkhead*' -prune 2>/dev/null
 grep -h bulkhead /etc/passwd /etc/group /proc/mounts
-pgrep -l 'bulkhead|redis-server|httpd'
+ps -eo comm | grep -E 'bulkhead|redis-server|httpd'
 systemctl list-units --all --no-legend 'bulkhead*'
 END
     )
@@ -245,7 +245,7 @@ phase_remove_node() {
 
 phase_purge() {
     on server2 dpkg --remove bulkhead
-    ! on server2 "pgrep -l 'bulkhead|redis-server|httpd'" || fail "processes run after the removal"
+    ! on server2 "ps -eo comm | grep -E 'bulkhead|redis-server|httpd'" || fail "processes run after the removal"
     on server2 'test -e /var/lib/bulkhead-manager/keys && find /var/lib/bulkhead-worker -name "*.aof" | grep -q .' ||
         fail "the removal deleted data"
     pass "the removal stops all processes and keeps the data"
