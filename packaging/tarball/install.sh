@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs or upgrades Bulkhead in /usr/local. The script enables and starts nothing.
-# An upgrade restarts the daemons that are running; tasks keep running.
+# An upgrade restarts the daemons that are running.
 set -eu
 
 fail() {
