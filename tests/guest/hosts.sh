@@ -199,16 +199,10 @@ phase_restart() {
     without_disruption for_each_guest restart_unit bulkhead-manager
 }
 
-# A new proxy binary replaces the running proxy, so requests can fail during an upgrade. Tasks must keep running.
 phase_upgrade() {
-    local before tasks count
+    local before
     before=$(on server2 systemctl show --value -p InvocationID bulkhead-manager bulkhead-worker | grep .)
-    tasks=$(task_process_ids)
-    count=$(visit server1)
-    run_as_admin server2 "sudo dpkg --install $(basename "$deb")"
-    wait_for "all nodes are ready" nodes_are_ready 3
-    expect_visits_above "$count"
-    [ "$(task_process_ids)" = "$tasks" ] || fail "tasks restarted during the upgrade"
+    without_disruption run_as_admin server2 "sudo dpkg --install $(basename "$deb")"
     ! on server2 systemctl show --value -p InvocationID bulkhead-manager bulkhead-worker | grep -F "$before" ||
         fail "the upgrade did not restart both units"
 }
