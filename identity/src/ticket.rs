@@ -131,7 +131,7 @@ pub enum TicketError {
     Long,
     /// Not four parts, or another first word.
     #[error(
-        "a ticket reads {PREFIX}-{VERSION}-<root digest>-<addresses>-<secret>; copy it whole, from `bulkhead cluster ticket create`"
+        "a join token has the form {PREFIX}-{VERSION}-<root digest>-<addresses>-<secret>; copy the whole token"
     )]
     Shape,
     /// A version that this program does not know.
