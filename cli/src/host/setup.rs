@@ -106,6 +106,10 @@ pub(crate) async fn init(options: InitOptions, app: &mut App<'_>) -> Result<(), 
     }
     require_root("init")?;
     doctor::preflight(node.manager_daemons(), node.manager_port(), &[], app).await?;
+    // Only a running manager reports its cluster. Without this, its own worker would look like a member of another cluster.
+    if Daemon::Manager.data_directory().exists() {
+        Daemon::Manager.start().await?;
+    }
     let advertise = match Daemon::Manager.membership().await {
         Some(_) => None,
         None => {
