@@ -90,8 +90,14 @@ pub(crate) enum NodeVerb {
         #[arg(long)]
         worker_only: bool,
     },
-    /// Turns standbys into managers, and waits until they vote
-    Promote(Waited),
+    /// Makes nodes managers, and waits until they vote
+    Promote {
+        #[command(flatten)]
+        nodes: Waited,
+        /// Starts a manager on this server through ssh, for a node that runs only a worker
+        #[arg(long, value_name = "[USER@]HOST", value_parser = crate::host::ssh::destination)]
+        ssh: Option<String>,
+    },
     /// Turns a manager into a standby, and renews the key ring and the root that it had access to
     Demote {
         /// Name or id; the first 12 characters of an id are enough
@@ -205,7 +211,9 @@ pub(crate) async fn run(verb: NodeVerb, app: &mut App<'_>) -> Result<(), Refusal
             force,
             worker_only,
         } => quarantine(app, which.selectors, force, worker_only).await,
-        NodeVerb::Promote(it) => role::promote(app, it.which.selectors, it.waiting).await,
+        NodeVerb::Promote { nodes, ssh } => {
+            role::promote(app, nodes.which.selectors, ssh, nodes.waiting).await
+        }
         NodeVerb::Demote { node, clean, waiting } => role::demote(app, node, clean, waiting).await,
         NodeVerb::Approve(it) => judge(app, it.nodes, NodeChange::Approve).await,
         NodeVerb::Reject(it) => judge(app, it.nodes, NodeChange::Reject).await,

@@ -87,6 +87,14 @@ impl Create {
             approve: false,
         }
     }
+
+    /// Returns the options for a single-use token that adds a role to the machine of an existing node.
+    pub(crate) fn for_node_id(role: Role, node_id: &[u8]) -> Self {
+        Self {
+            add_to_node: Some(text::id(node_id)),
+            ..Self::for_uses(role, 1)
+        }
+    }
 }
 
 /// How long a ticket may be valid.
@@ -164,10 +172,7 @@ pub(crate) async fn issue_for_node(
     role: Role,
     node_id: &[u8],
 ) -> Result<Ticket, Refusal> {
-    let options = Create {
-        add_to_node: Some(text::id(node_id)),
-        ..Create::for_uses(role, 1)
-    };
+    let options = Create::for_node_id(role, node_id);
     Ok(Zeroizing::new(issue(connection, &options).await?.ticket))
 }
 

@@ -1,4 +1,4 @@
-//! `init --ssh` and `node add`: run `init` or `join` on a server through the system's `ssh`.
+//! `init --ssh`, `node add` and `node promote --ssh`: run `init` or `join` on a server through the system's `ssh`.
 //!
 //! Join tokens travel on stdin and stdout, never in arguments. The user's key is generated here and is never sent.
 
@@ -16,7 +16,8 @@ use super::Daemon;
 use super::setup::{NodeOptions, token_hints};
 use crate::app::App;
 use crate::cluster::ticket;
-use crate::connection::removal;
+use crate::connection::{Connection, removal};
+use crate::output::text;
 use crate::refusal::{Code, OrRefuse as _, Refusal};
 
 /// Bytes that are kept of a remote command's stdout.
@@ -46,7 +47,7 @@ pub(crate) struct AddOptions {
 }
 
 /// Validates an ssh destination. One that starts with a dash would be an option of `ssh`.
-pub(super) fn destination(text: &str) -> Result<String, String> {
+pub(crate) fn destination(text: &str) -> Result<String, String> {
     if text.is_empty() || text.starts_with('-') || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err("write [USER@]HOST, like root@server1".into());
     }
@@ -110,10 +111,50 @@ pub(crate) async fn add(options: AddOptions, app: &mut App<'_>) -> Result<(), Re
     // Fails before anything is installed if the cluster is unreachable.
     connection.all::<Node>().await?;
     install(&options.destination, options.package.as_deref(), app).await?;
-    let mut issued = ticket::issue(&mut connection, &ticket::Create::for_uses(options.role, 1)).await?;
+    let token_options = ticket::Create::for_uses(options.role, 1);
+    join(
+        &options.destination,
+        &token_options,
+        Some(&options.node),
+        &mut connection,
+        app,
+    )
+    .await
+}
+
+/// Starts a manager on a machine that runs only a worker, and adds it to that worker's node.
+pub(crate) async fn add_manager(
+    destination: &str,
+    worker: &Node,
+    connection: &mut Connection,
+    app: &mut App<'_>,
+) -> Result<(), Refusal> {
+    // On any other machine, the token would give this node the manager role without a manager on it.
+    let socket = Daemon::Worker.socket().display().to_string();
+    let health = bulkhead_command(&["--socket", &socket, "health", "--format", "json"], None)?;
+    let status = run(destination, &health, b"", app).await?;
+    let status: serde_json::Value = serde_json::from_str(&status).unwrap_or_default();
+    if status["node_id"] != text::id(&worker.id) {
+        let reason = format!("it does not run the worker of node {}", worker.name);
+        let help = "pass the address of that node's machine to --ssh";
+        return Err(Refusal::new(Code::BadField, destination, reason, help));
+    }
+    let token_options = ticket::Create::for_node_id(Role::Manager, &worker.id);
+    join(destination, &token_options, None, connection, app).await
+}
+
+/// Runs `join` on the server with a new single-use token.
+async fn join(
+    destination: &str,
+    token_options: &ticket::Create,
+    node: Option<&NodeOptions>,
+    connection: &mut Connection,
+    app: &mut App<'_>,
+) -> Result<(), Refusal> {
+    let mut issued = ticket::issue(connection, token_options).await?;
     let token = Zeroizing::new(std::mem::take(&mut issued.ticket));
-    let command = bulkhead_command(&["join", "--token-file", "-"], Some(&options.node))?;
-    let joined = run(&options.destination, &command, token.as_bytes(), app).await;
+    let command = bulkhead_command(&["join", "--token-file", "-"], node)?;
+    let joined = run(destination, &command, token.as_bytes(), app).await;
     // The token is still valid if the join failed, or if the server was already a member.
     let revoked = connection
         .remove("join token", removal(Kind::Ticket, &issued.id))

@@ -8,6 +8,7 @@ use bulkhead_proto::wire::{Availability, Node, NodeChange, NodeStatus, Role, Vol
 use super::{Machine, exposed_by_manager, tell};
 use crate::app::App;
 use crate::connection::Connection;
+use crate::host::ssh;
 use crate::output::text;
 use crate::refusal::Refusal;
 use crate::wait::{self, Waiting};
@@ -15,10 +16,31 @@ use crate::wait::{self, Waiting};
 /// How long `node rm` waits for a manager to leave the quorum.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Makes managers of standbys, one after the other: each changes the quorum.
-pub(super) async fn promote(app: &mut App<'_>, nodes: Vec<String>, waiting: Waiting) -> Result<(), Refusal> {
+/// Promotes nodes one at a time, because each promotion changes the quorum.
+///
+/// A machine that runs only a worker has no manager daemon, and its worker cannot start one. `ssh_destination` starts it.
+pub(super) async fn promote(
+    app: &mut App<'_>,
+    nodes: Vec<String>,
+    ssh_destination: Option<String>,
+    waiting: Waiting,
+) -> Result<(), Refusal> {
+    if ssh_destination.is_some() && nodes.len() > 1 {
+        return Err(Refusal::new(
+            Code::BadField,
+            "--ssh",
+            "it applies to one node",
+            "run the command once for each node",
+        ));
+    }
     let mut connection = app.connect()?;
     for selector in nodes {
+        if let Some(destination) = &ssh_destination {
+            let machine = Machine::get(&mut connection, &selector).await?;
+            if machine.manager().role() == Role::Worker {
+                ssh::add_manager(destination, &machine.node, &mut connection, app).await?;
+            }
+        }
         let id = tell(&mut connection, &selector, NodeChange::Promote, (false, false)).await?;
         app.print(&format!("{id}\n"))?;
         if !waiting.detach {

@@ -68,7 +68,7 @@ fn a_quorum_is_not_given_away_and_a_promotion_waits_for_its_standby() {
         .says("2 managers: a quorum is 2, none may fail");
     lab.run("node promote worker-1")
         .refused(2, "BH-E0066")
-        .says("bulkhead-manager --standby");
+        .says("--ssh");
     lab.run("node demote worker-1").refused(2, "BH-E0066");
     lab.run("node demote standby-1").success();
 
