@@ -3,22 +3,51 @@
 use bulkhead_tests::{Lab, Spawned, eventually, may_run, text};
 use serde_json::json;
 
+/// Adds a manager to a worker's node.
+fn add_manager(lab: &Lab, node: &str) -> Spawned {
+    let manager = Spawned::manager(lab, "second-role");
+    let token = lab.ok(&format!(
+        "cluster ticket create --role manager --add-to-node {node} -q"
+    ));
+    // The command names no manager: the addresses are in the token.
+    let join = format!(
+        "cluster join --socket {} --ticket-file - --listen {}.201:7443",
+        manager.socket().display(),
+        lab.network()
+    );
+    lab.feed(&join, token.as_bytes()).success();
+    manager
+}
+
+#[test]
+fn worker_only_removal_keeps_the_manager_with_its_name_and_labels() {
+    if !may_run() {
+        return;
+    }
+    let lab = Lab::up(2, 1);
+    lab.ok("node update --label-add disk=ssd worker-1");
+    let _manager = add_manager(&lab, "worker-1");
+    // The node has both roles, so no token can attach another machine to it.
+    for role in ["manager", "worker"] {
+        let command = format!("cluster ticket create --role {role} --add-to-node worker-1 -q");
+        lab.run(&command).refused(2, "BH-E0002");
+    }
+
+    lab.ok("node quarantine -y --worker-only worker-1");
+    lab.ok("node rm -y --force --worker-only worker-1");
+    let node = lab.json("node inspect worker-1")[0].clone();
+    assert_eq!(node["roles"], json!(["manager"]));
+    assert_eq!(node["labels"]["disk"], "ssd");
+    assert_eq!(node["voter"], true);
+}
+
 #[test]
 fn machine_with_two_roles_is_listed_labeled_demoted_and_removed_as_one() {
     if !may_run() {
         return;
     }
     let lab = Lab::up(2, 2);
-    let manager = Spawned::manager(&lab, "second-role");
-    let token = lab.ok("cluster ticket create --role manager --add-to-node worker-1 -q");
-    // The command names no manager: the addresses are in the token.
-    let socket = manager.socket();
-    let join = format!(
-        "cluster join --socket {} --ticket-file - --listen {}.201:7443",
-        socket.display(),
-        lab.network()
-    );
-    lab.feed(&join, token.as_bytes()).success();
+    let _manager = add_manager(&lab, "worker-1");
     let roles = || lab.json("node inspect worker-1")[0]["roles"].clone();
     assert_eq!(roles(), json!(["manager", "worker"]));
     assert_eq!(lab.list("node ls").len(), 4);
