@@ -123,6 +123,7 @@ impl Session {
         let acquaintance = Acquaintance::default();
         // Programs beside tasks go on while another session begins.
         let mut execs = Streams::new();
+        let mut node_timeout = Timeouts::DEFAULT.node;
         loop {
             let Some(Believed { managers, expect }) = self.believed(&acquaintance).await else {
                 return;
@@ -130,10 +131,11 @@ impl Session {
             let managers: Vec<String> = managers.into_iter().map(|one| one.address).collect();
             let mut worked = false;
             if let Some(manager) = retry.next(&managers) {
-                let end = match self.begin(manager, expect, retry.open(managers.len())).await {
+                let open_timeout = retry.open_timeout(managers.len(), node_timeout);
+                let end = match self.begin(manager, expect, open_timeout).await {
                     Err(end) => end,
                     Ok(stream) => {
-                        let Err(end) = self.carry(manager, stream, &mut execs).await;
+                        let Err(end) = self.carry(manager, stream, &mut execs, &mut node_timeout).await;
                         worked = true;
                         acquaintance.in_touch();
                         end
@@ -233,12 +235,13 @@ impl Session {
         })
     }
 
-    /// Moves messages until something ends the session.
+    /// Moves messages until something ends the session. Keeps `node_timeout` at the value that the manager sent last.
     async fn carry(
         &mut self,
         manager: &str,
         mut stream: Stream,
         execs: &mut Streams,
+        node_timeout: &mut Duration,
     ) -> Result<Infallible, End> {
         let up = stream.up;
         let channel = stream.channel;
@@ -258,7 +261,7 @@ impl Session {
         let mut heartbeat = tokio::time::interval(pace.clamp(*HEARTBEATS.start(), *HEARTBEATS.end()));
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut heard = Instant::now();
-        let mut silence = session_timeout(welcome.node_timeout_ms);
+        *node_timeout = timeouts::clamp(welcome.node_timeout_ms, &NODE_TIMEOUTS);
         let mut clock_is_off = false; // it is said once a session
         // What the agent has no room for yet; the stream waits meanwhile.
         let mut pending = Some(Input::Welcome(seen(&welcome)));
@@ -267,6 +270,7 @@ impl Session {
             channel: channel.clone(),
         }));
         loop {
+            let silence = Timeouts::session(*node_timeout);
             // Each branch is cancel-safe: a message is taken whole or stays where it is.
             tokio::select! {
                 biased;
@@ -292,7 +296,7 @@ impl Session {
                     let down = down.map_err(Box::new)?.ok_or(End::Closed)?;
                     match down.message {
                         Some(Down::Beat(beat)) => {
-                            silence = session_timeout(beat.node_timeout_ms);
+                            *node_timeout = timeouts::clamp(beat.node_timeout_ms, &NODE_TIMEOUTS);
                             clock_is_off = clock_is_off || self.is_clock_off(manager, beat.now);
                         }
                         Some(Down::Assignments(update)) => pending = Some(Input::Assignments(Box::new(update))),
@@ -375,11 +379,6 @@ async fn next_output<'a>(
     let room = up.reserve().await.map_err(|_| End::Closed)?;
     let output = outputs.recv().await.ok_or(End::AgentEnded)?;
     Ok((room, output))
-}
-
-/// Returns how long a manager may be silent, from the node timeout that it sent.
-fn session_timeout(node_timeout_ms: u64) -> Duration {
-    Timeouts::session(timeouts::clamp(node_timeout_ms, &NODE_TIMEOUTS))
 }
 
 fn message(message: Up) -> wire::SessionUp {

@@ -9,10 +9,8 @@ use std::time::Duration;
 const FIRST: Duration = Duration::from_millis(150);
 /// The longest wait, between two rounds.
 const LONGEST: Duration = limits::WORKER_RETRY;
-/// From dialling to a manager's first word. In the first round less: one that is cut off answers nothing at all, and this
-/// node must be back at another one before it counts as down.
-const OPEN: Duration = Duration::from_secs(5);
-const OPEN_AT_FIRST: Duration = Duration::from_millis(600);
+/// The least time to open a session once every manager has failed.
+const MIN_LATER_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes the managers in turn, and waits longer with each vain round.
 #[derive(Debug)]
@@ -45,11 +43,16 @@ impl Retry {
         self.turn -= 1;
     }
 
-    /// How long it may take to open a session with a manager of so many.
-    pub(super) fn open(&self, managers: usize) -> Duration {
-        match self.failures < managers {
-            true => OPEN_AT_FIRST,
-            false => OPEN,
+    /// Returns the time allowed from dialing a manager to its first message.
+    ///
+    /// In the first round it is 24% of the node timeout. A session closes after 60%, so the worker can skip one unreachable manager
+    /// and reach another before the node is marked down.
+    pub(super) fn open_timeout(&self, managers: usize, node_timeout: Duration) -> Duration {
+        let first_round = node_timeout * 24 / 100;
+        if self.failures < managers {
+            first_round
+        } else {
+            (first_round * 2).max(MIN_LATER_OPEN_TIMEOUT)
         }
     }
 
@@ -98,13 +101,22 @@ mod tests {
 
     #[test]
     fn a_node_is_back_before_it_counts_as_down_though_one_manager_is_cut_off() {
-        let mut retry = Retry::new(1);
-        let took = Timeouts::session(Timeouts::SHORTEST.node) + retry.wait(true, 3) + retry.open(3);
-        assert!(took < Timeouts::SHORTEST.node, "{took:?}");
-        for _ in 0..3 {
-            retry.wait(false, 3);
+        for node_timeout in [Timeouts::SHORTEST.node, Timeouts::DEFAULT.node] {
+            let mut retry = Retry::new(1);
+            let took =
+                Timeouts::session(node_timeout) + retry.wait(true, 3) + retry.open_timeout(3, node_timeout);
+            assert!(took < node_timeout, "{took:?}");
+            for _ in 0..3 {
+                retry.wait(false, 3);
+            }
+            assert!(retry.open_timeout(3, node_timeout) >= MIN_LATER_OPEN_TIMEOUT);
         }
-        assert_eq!(retry.open(3), OPEN, "in the end each has its time");
+    }
+
+    #[test]
+    fn first_attempt_with_default_timeouts_allows_a_slow_handshake() {
+        let allowed = Retry::new(1).open_timeout(3, Timeouts::DEFAULT.node);
+        assert!(allowed >= Duration::from_secs(3), "{allowed:?}");
     }
 
     #[test]
