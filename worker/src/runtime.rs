@@ -235,6 +235,17 @@ impl Runtime {
         }
     }
 
+    /// Sends [`Request::Predecessor`] or [`Request::Successor`], and returns the connection to that proxy if there is one.
+    pub(crate) async fn handover_socket(&self, request: Request) -> Result<Option<Connection>, RuntimeError> {
+        match self.call(request, vec![]).await? {
+            (Reply::Sockets, mut sockets) => {
+                let connection = sockets.pop().map(Connection::from_descriptor).transpose();
+                connection.map_err(|_| RuntimeError::Unfitting)
+            }
+            _ => Err(RuntimeError::Unfitting),
+        }
+    }
+
     /// The sandbox of a running task, as the kernel reports it.
     pub async fn inspect(&self, task: TaskId) -> Result<Profile, RuntimeError> {
         match self.call(Request::Inspect { task }, vec![]).await?.0 {

@@ -572,6 +572,22 @@ fn proxies(node: &Node) -> Vec<u32> {
     .collect()
 }
 
+/// Returns whether a process holds the listening socket of a TCP port.
+fn listens_on(pid: u32, port: u16) -> bool {
+    let table = fs::read_to_string("/proc/net/tcp").unwrap();
+    let listening = format!(":{port:04X} 00000000:0000 0A");
+    let row = table.lines().find(|row| row.contains(&listening));
+    let Some(inode) = row.and_then(|row| row.split_whitespace().nth(9)) else {
+        return false;
+    };
+    let socket = PathBuf::from(format!("socket:[{inode}]"));
+    let mut descriptors = fs::read_dir(format!("/proc/{pid}/fd"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    descriptors.any(|entry| fs::read_link(entry.path()).is_ok_and(|target| target == socket))
+}
+
 async fn wait_until(mut condition: impl FnMut() -> bool) {
     soon(async {
         while !condition() {
@@ -612,6 +628,44 @@ fn request_once(port: u16) -> std::io::Result<()> {
         .ok_or_else(|| std::io::Error::other(response))
 }
 
+/// A client that sends requests without a pause, until one fails.
+struct RequestLoop {
+    stop: Arc<AtomicBool>,
+    completed: Arc<AtomicUsize>,
+    client: std::thread::JoinHandle<std::io::Result<()>>,
+}
+
+impl RequestLoop {
+    fn start(port: u16) -> Self {
+        let (stop, completed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let client = std::thread::spawn({
+            let (stop, completed) = (stop.clone(), completed.clone());
+            move || {
+                while !stop.load(Ordering::Relaxed) {
+                    request_once(port)?;
+                    completed.fetch_add(1, Ordering::Relaxed);
+                }
+                Ok(())
+            }
+        });
+        Self {
+            stop,
+            completed,
+            client,
+        }
+    }
+
+    async fn wait_for_more(&self, requests: usize) {
+        let target = self.completed.load(Ordering::Relaxed) + requests;
+        wait_until(|| self.client.is_finished() || self.completed.load(Ordering::Relaxed) >= target).await;
+    }
+
+    fn stop(self) -> std::io::Result<()> {
+        self.stop.store(true, Ordering::Relaxed);
+        self.client.join().unwrap()
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn launcher_restart_fails_no_request_to_a_published_port() {
     if !is_root() {
@@ -623,17 +677,7 @@ async fn launcher_restart_fails_no_request_to_a_published_port() {
     let proxy = proxies(&node);
     assert_eq!(proxy.len(), 1);
 
-    let (stop, completed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-    let client = std::thread::spawn({
-        let (stop, completed, port) = (stop.clone(), completed.clone(), node.port);
-        move || {
-            while !stop.load(Ordering::Relaxed) {
-                request_once(port)?;
-                completed.fetch_add(1, Ordering::Relaxed);
-            }
-            std::io::Result::Ok(())
-        }
-    });
+    let requests = RequestLoop::start(node.port);
     let mut sessions = Vec::new();
     // The first gap is longer than the proxy's usual attempts take. The second restart follows a crash.
     for (stop_signal, gap) in [
@@ -647,13 +691,11 @@ async fn launcher_restart_fails_no_request_to_a_published_port() {
         let mut session = resume_session(&mut manager, &running).await;
         session.until(&TASK, wire::TaskState::Running).await;
         // The proxy caches fewer sockets than this, so it must have used the new launcher.
-        let target = completed.load(Ordering::Relaxed) + 100;
-        wait_until(|| client.is_finished() || completed.load(Ordering::Relaxed) >= target).await;
+        requests.wait_for_more(100).await;
         // A session that closes makes the worker open another, which the next round would mistake for its own.
         sessions.push(session);
     }
-    stop.store(true, Ordering::Relaxed);
-    client.join().unwrap().expect("no request fails");
+    requests.stop().expect("no request fails");
     assert_eq!(proxies(&node), proxy);
 
     // The launcher replaces an adopted proxy that exits.
@@ -667,7 +709,7 @@ async fn launcher_restart_fails_no_request_to_a_published_port() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn detached_proxy_exits_after_an_upgrade_and_when_nothing_needs_it() {
+async fn proxy_upgrade_fails_no_request_and_unneeded_proxy_exits() {
     if !is_root() {
         return;
     }
@@ -675,6 +717,10 @@ async fn detached_proxy_exits_after_an_upgrade_and_when_nothing_needs_it() {
     let mut node = Node::start_with_task_cgroup();
     let (running, _first_session) = Box::pin(start_web_task(&node, &mut manager)).await;
     let old_proxy = proxies(&node);
+    let mut slow_client = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
+    slow_client.write_all(b"GET /health HTTP/1.0\r\n").unwrap();
+    let requests = RequestLoop::start(node.port);
+    requests.wait_for_more(10).await;
 
     assert!(node.terminate());
     assert_eq!(proxies(&node), old_proxy);
@@ -682,9 +728,16 @@ async fn detached_proxy_exits_after_an_upgrade_and_when_nothing_needs_it() {
     binary.set_modified(std::time::UNIX_EPOCH).unwrap();
     node.start_again();
     let _second_session = resume_session(&mut manager, &running).await;
-    node.get("/health").await;
-    let new_proxy = proxies(&node);
-    assert!(new_proxy.len() == 1 && new_proxy != old_proxy, "{new_proxy:?}");
+    wait_until(|| !listens_on(old_proxy[0], node.port)).await;
+    requests.wait_for_more(100).await;
+
+    // The old proxy serves its open connection to the end, and then exits.
+    slow_client.write_all(b"\r\n").unwrap();
+    assert!(std::io::read_to_string(slow_client).unwrap().contains("200 OK"));
+    wait_until(|| !proxies(&node).contains(&old_proxy[0])).await;
+    requests.wait_for_more(100).await;
+    requests.stop().expect("no request fails");
+    assert_eq!(proxies(&node).len(), 1);
 
     // The service is removed while the launcher is stopped.
     assert!(node.terminate());

@@ -93,6 +93,8 @@ impl Sandbox {
             Request::CopyVolume { .. }
             | Request::Exec(_)
             | Request::Meet
+            | Request::Predecessor
+            | Request::Successor
             | Request::Sockets { .. }
             | Request::Calls { .. }
             | Request::Reach { .. }

@@ -2,9 +2,12 @@
 //!
 //! Its standard input is a listening socket in the launcher's state directory, which only root can enter. Each launcher connects to that
 //! socket. The proxy is detached only with `--task-cgroup`, because the owner of that cgroup stops it in the end.
+//!
+//! If its binary or its settings have changed, the launcher starts a new proxy, which takes over the listening sockets.
 
 use crate::connection::{Connection, listen};
 use crate::place;
+use crate::program::Program;
 use crate::sandbox::cgroup::move_process;
 use crate::sandbox::process::Process;
 use crate::tasks::{ProcessId, boot_id};
@@ -22,6 +25,8 @@ use std::process::Command;
 use std::time::Duration;
 
 const RECORD_FILE: &str = "proxy";
+/// The record of a proxy that is being replaced.
+const PREVIOUS_RECORD_FILE: &str = "proxy.previous";
 const SOCKET_FILE: &str = "proxy.sock";
 /// How long a killed proxy may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -55,6 +60,10 @@ impl DetachedProxy {
         let fingerprint = self.fingerprint();
         let state = File::open(&self.state)?;
         let socket = socket_path(&state);
+        let record_file = self.state.join(RECORD_FILE);
+        if running_process(&record_file).is_some() {
+            fs::rename(&record_file, self.state.join(PREVIOUS_RECORD_FILE))?;
+        }
         place::if_there(fs::remove_file(&socket))?;
         let child = command
             .stdin(listen(&socket, SocketType::SEQPACKET, 0o600)?)
@@ -67,16 +76,21 @@ impl DetachedProxy {
             boot_id: boot_id()?,
             fingerprint,
         };
-        place::write(&self.state.join(RECORD_FILE), &serde_json::to_vec(&record)?)?;
+        place::write(&record_file, &serde_json::to_vec(&record)?)?;
         Ok((Connection::connect(&socket)?, process))
     }
 
-    /// Connects to the proxy of an earlier launcher, if it runs with the same binary and settings.
-    pub(crate) fn adopt(&self) -> Option<(Connection, Process)> {
-        let record = read_record(&self.state).filter(|record| record.fingerprint == self.fingerprint())?;
+    /// Connects to the proxy of an earlier launcher. It becomes the previous proxy if it runs with another binary or other settings.
+    pub(crate) fn adopt(&self) -> Option<(Program, Connection, Process)> {
+        let record = read_record(&self.state.join(RECORD_FILE))?;
+        let program = if record.fingerprint == self.fingerprint() {
+            Program::Proxy
+        } else {
+            Program::PreviousProxy
+        };
         let process = record.process.open()?;
         let state = File::open(&self.state).ok()?;
-        Some((Connection::connect(&socket_path(&state)).ok()?, process))
+        Some((program, Connection::connect(&socket_path(&state)).ok()?, process))
     }
 
     /// Returns a value that changes with the binary or the settings. It is a hash because `HTTPS_PROXY` can contain a password.
@@ -99,9 +113,19 @@ impl DetachedProxy {
     }
 }
 
-/// Kills the detached proxy of a state directory, if one runs, and waits until its ports are closed.
+/// Kills the detached proxies of a state directory, and waits until their ports are closed.
 pub(crate) fn kill(state: &Path) -> io::Result<()> {
-    let Some(process) = read_record(state).and_then(|record| record.process.open()) else {
+    kill_previous(state)?;
+    kill_recorded(&state.join(RECORD_FILE))
+}
+
+/// Kills a proxy that an earlier launcher was replacing. No launcher can connect to it any more.
+pub(crate) fn kill_previous(state: &Path) -> io::Result<()> {
+    kill_recorded(&state.join(PREVIOUS_RECORD_FILE))
+}
+
+fn kill_recorded(record_file: &Path) -> io::Result<()> {
+    let Some(process) = running_process(record_file) else {
         return Ok(());
     };
     tracing::info!(pid = process.pid, "stopping the proxy of an earlier launcher");
@@ -112,9 +136,13 @@ pub(crate) fn kill(state: &Path) -> io::Result<()> {
     Ok(())
 }
 
+fn running_process(record_file: &Path) -> Option<Process> {
+    read_record(record_file)?.process.open()
+}
+
 /// Returns the record, unless it is from an earlier boot.
-fn read_record(state: &Path) -> Option<ProxyRecord> {
-    let record: ProxyRecord = serde_json::from_slice(&fs::read(state.join(RECORD_FILE)).ok()?).ok()?;
+fn read_record(file: &Path) -> Option<ProxyRecord> {
+    let record: ProxyRecord = serde_json::from_slice(&fs::read(file).ok()?).ok()?;
     (record.boot_id == boot_id().ok()?).then_some(record)
 }
 

@@ -97,7 +97,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
 }
 
 /// How worker and proxy are started.
-fn children(options: &Options, data: &Path, power: Power, cgroups: &[PathBuf]) -> anyhow::Result<[Child; 2]> {
+fn children(options: &Options, data: &Path, power: Power, cgroups: &[PathBuf]) -> anyhow::Result<[Child; 3]> {
     let worker = match &options.worker {
         Some(worker) => worker.clone(),
         None => std::env::current_exe()
@@ -123,7 +123,11 @@ fn children(options: &Options, data: &Path, power: Power, cgroups: &[PathBuf]) -
         uid: proxy_uid,
         environment: environment().collect(),
     });
-    Ok([Child::new(Program::Worker, arguments), proxy_child])
+    Ok([
+        Child::new(Program::Worker, arguments),
+        proxy_child,
+        Child::new(Program::PreviousProxy, Vec::new()),
+    ])
 }
 
 /// Opens the data folder, which one launcher may have at a time.
@@ -209,13 +213,22 @@ fn open_server(options: &Options, data: &Path, power: Power) -> anyhow::Result<S
         jobs: Jobs::default(),
         waiting: Vec::new(),
         children,
+        handover_deadline: None,
     };
     reconcile(&mut server, records).context("could not take over the existing tasks")?;
     server.facts.sandbox_error = sandbox_check::find_error(&server, &state);
-    if !server.children[Program::Proxy as usize].adopt() {
-        detached_proxy::kill(&state).context("could not stop the proxy of an earlier launcher")?;
-    }
+    adopt_proxy(&mut server, &state).context("could not stop the proxy of an earlier launcher")?;
     Ok(server)
+}
+
+/// Adopts the proxy of an earlier launcher, or kills it if this launcher cannot connect to it.
+fn adopt_proxy(server: &mut Server, state: &Path) -> std::io::Result<()> {
+    let detached = server.children[Program::Proxy as usize].detached.as_ref();
+    let Some((program, connection, process)) = detached.and_then(DetachedProxy::adopt) else {
+        return detached_proxy::kill(state);
+    };
+    server.children[program as usize].adopt(connection, process);
+    detached_proxy::kill_previous(state)
 }
 
 fn claim_ids(data: &Path, records: &[TaskRecord]) -> std::io::Result<IdRanges> {

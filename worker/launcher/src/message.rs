@@ -135,6 +135,11 @@ pub enum Request {
     /// A socket to the other program that the launcher starts: the worker's to the proxy, and the proxy's to the worker. Answered once both
     /// have asked; the proxy is started for it. Reply: [`Reply::Sockets`] with the one descriptor, a stream.
     Meet,
+    /// Connects a new proxy to the outdated proxy that it replaces. Reply: [`Reply::Sockets`] with one message socket, or with none if
+    /// there is no such proxy.
+    Predecessor,
+    /// Waits until a new proxy replaces the requesting one. Reply: [`Reply::Sockets`] with the other end of that proxy's socket.
+    Successor,
     /// Ends the proxy, if there is one: this node is in no cluster. Reply: [`Reply::Done`].
     EndProxy,
     /// The task's log files, read-only: older first, one or two ([`crate::log_file`]).

@@ -51,6 +51,13 @@ pub(crate) enum Program {
     Worker,
     /// Has the tasks' keys, and carries their calls.
     Proxy,
+    /// The outdated proxy of an earlier launcher. It serves until [`Program::Proxy`] has taken over, and is never restarted.
+    PreviousProxy,
+}
+
+impl Program {
+    /// All variants, in the order of their discriminants.
+    pub(crate) const ALL: [Self; 3] = [Self::Worker, Self::Proxy, Self::PreviousProxy];
 }
 
 /// Who waits for an answer.
@@ -120,6 +127,8 @@ pub(crate) struct Child {
     outgoing: VecDeque<(FromLauncher, Vec<OwnedFd>)>,
     /// Its request for a socket to the other program, until that one wants one too.
     pub meeting: Option<Asker>,
+    /// A proxy's pending request for a socket to its predecessor or successor.
+    pub handover: Option<Asker>,
 }
 
 impl Child {
@@ -137,6 +146,7 @@ impl Child {
             connection: None,
             outgoing: VecDeque::new(),
             meeting: None,
+            handover: None,
         }
     }
 
@@ -144,6 +154,7 @@ impl Child {
         match self.program {
             Program::Worker => "worker",
             Program::Proxy => "proxy",
+            Program::PreviousProxy => "previous proxy",
         }
     }
 
@@ -171,15 +182,16 @@ impl Child {
         Ok(())
     }
 
-    /// Takes over the detached proxy of an earlier launcher. Returns whether there was a suitable one.
-    pub(crate) fn adopt(&mut self) -> bool {
-        if let Some((connection, process)) = self.detached.as_ref().and_then(DetachedProxy::adopt) {
-            tracing::info!(program = %self.name(), pid = process.pid, "adopted");
-            self.running = Some((process, clock::monotonic()));
-            self.connection = Some(connection);
-            self.adopted = true;
-        }
-        self.adopted
+    /// Takes over the detached proxy of an earlier launcher.
+    pub(crate) fn adopt(&mut self, connection: Connection, process: Process) {
+        tracing::info!(program = %self.name(), pid = process.pid, "adopted");
+        self.running = Some((process, clock::monotonic()));
+        self.connection = Some(connection);
+        self.adopted = true;
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.running.is_some()
     }
 
     /// Notices the exit of an adopted process.
@@ -199,7 +211,8 @@ impl Child {
 
     /// Kills the process before the launcher exits, unless the next launcher can adopt it.
     pub(crate) fn release(&mut self) {
-        if self.detached.is_none() || self.connection.is_none() {
+        let is_detached = self.adopted || self.detached.is_some();
+        if !is_detached || self.connection.is_none() {
             self.signal(Signal::KILL);
         }
     }
@@ -214,7 +227,10 @@ impl Child {
         if let Some((_, since)) = self.running.take_if(|(process, _)| process.pid == pid) {
             let now = clock::monotonic();
             (self.wait, self.start_at) = next_start(self.wait, now.saturating_sub(since), now);
-            tracing::warn!(program = %self.name(), pid, "ended");
+            match self.program {
+                Program::Worker | Program::Proxy => tracing::warn!(program = %self.name(), pid, "ended"),
+                Program::PreviousProxy => tracing::info!(pid, "the previous proxy has exited"),
+            }
             self.disconnect();
         }
     }
@@ -232,6 +248,7 @@ impl Child {
     pub(crate) fn disconnect(&mut self) {
         self.connection = None;
         self.meeting = None;
+        self.handover = None;
         self.outgoing.clear();
     }
 

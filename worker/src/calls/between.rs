@@ -191,7 +191,15 @@ pub(super) async fn serve(listener: TcpListener, calls: Arc<Calls>) {
         let ended = move |error| tracing::debug!(%from, %error, "a connection from another node ended");
         connection(stream, calls.clone(), stranger, room.clone()).unwrap_or_else(ended)
     };
-    accept(listener, what, STRANGERS, &mut JoinSet::new(), serve).await;
+    accept(
+        &calls.listeners,
+        listener,
+        what,
+        STRANGERS,
+        &mut JoinSet::new(),
+        serve,
+    )
+    .await;
 }
 
 /// One connection, which is that of one caller to one task of this node.
@@ -238,7 +246,8 @@ async fn connection(
     let _room = room.try_acquire().map_err(io::Error::other)?;
     let mut calls = JoinSet::new();
     let gone = until(shared.table.subscribe(), |it| !it.parties.contains_key(&called));
-    let mut over = std::pin::pin!(timeout(over, gone).fuse());
+    let over = shared.listeners.draining.run_until_cancelled(timeout(over, gone));
+    let mut over = std::pin::pin!(over.fuse());
     let end = loop {
         tokio::select! {
             biased;

@@ -60,7 +60,7 @@ impl LocalTask {
         tokio::select! {
             ended = self.take_datagrams(datagrams, Arc::new(Answers { v4, v6 })) => ended,
             ended = workload_api::serve(api, self.clone()) => ended,
-            () = accept(listener, "a call of a task", CALLS, &mut connections, connect) => Ok(()),
+            () = accept(&self.calls.listeners, listener, "a call of a task", CALLS, &mut connections, connect) => Ok(()),
         }
     }
 
@@ -118,7 +118,12 @@ impl LocalTask {
         let socket = register(socket)?;
         let mut exchanges = Exchanges::new();
         loop {
-            let said = socket.readable().await?.try_io(datagrams::receive);
+            let draining = &self.calls.listeners.draining;
+            let Some(ready) = draining.run_until_cancelled(socket.readable()).await else {
+                // The successor reads the socket now. The open exchanges still deliver their responses.
+                return std::future::pending().await;
+            };
+            let said = ready?.try_io(datagrams::receive);
             // A task that asks without end holds up nobody else.
             tokio::task::yield_now().await;
             let Ok(said) = said else { continue };

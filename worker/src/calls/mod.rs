@@ -9,6 +9,7 @@ pub(crate) mod address;
 mod between;
 pub(crate) mod datagrams;
 mod entered;
+pub(crate) mod handover;
 mod http;
 mod identities;
 pub(crate) mod inside;
@@ -32,6 +33,7 @@ use bulkhead_launcher::message::{Destination, RefusalCode, Request};
 use bulkhead_proto::wire::{Carried, SeenCall};
 use bulkhead_proto::{ClusterId, NodeId, TaskId};
 use futures::future::join_all;
+use handover::Listeners;
 use identities::{Caller, Identities};
 use local_task::LocalTask;
 use lookout::Lookout;
@@ -43,7 +45,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use table::{Meant, Table};
-use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -63,6 +64,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// What calls of one node are carried by.
 pub(crate) struct Calls {
     runtime: Runtime,
+    pub(crate) listeners: Listeners,
     sockets: Ready,
     identities: Identities,
     /// Who calls whom.
@@ -81,6 +83,7 @@ impl Calls {
     pub(crate) fn new(runtime: Runtime, cluster: ClusterId, worker: Worker, way_out: WayOut) -> Arc<Self> {
         Arc::new(Self {
             runtime,
+            listeners: Listeners::default(),
             sockets: Ready::default(),
             identities: Identities::new(cluster, worker.clone()),
             table: watch::Sender::default(),
@@ -178,8 +181,11 @@ pub(crate) async fn run(shared: Arc<Calls>, node: NodeId, door: SocketAddr) -> I
             }
         }
         if from_others.is_none() && now.parties.values().any(|it| now.is_called(it)) {
-            match TcpListener::bind(door).await {
-                Ok(listener) => from_others = Some(tokio::spawn(between::serve(listener, shared.clone()))),
+            match shared.listeners.bind_tcp(door).await {
+                Ok((listener, registration)) => {
+                    tokio::spawn(between::serve(listener, shared.clone()));
+                    from_others = Some(registration);
+                }
                 Err(error) => {
                     tracing::error!(address = %door, %error, "calls from other nodes cannot be accepted: free the port, or choose another with --calls-port");
                     again = true;
@@ -280,8 +286,9 @@ async fn follow(
 }
 
 /// Serves each connection that comes, for as long as it is awaited. Each has a permit of `most`; further ones wait in the kernel, where they cost
-/// no memory here.
+/// no memory here. When a successor takes over, the listener is dropped and the open connections continue.
 pub(crate) async fn accept<L: Listener, F: Future<Output = ()> + Send + 'static>(
+    listeners: &Listeners,
     mut listener: L,
     what: &'static str,
     most: usize,
@@ -289,16 +296,26 @@ pub(crate) async fn accept<L: Listener, F: Future<Output = ()> + Send + 'static>
     serve: impl Fn(L::Io, L::Addr, OwnedSemaphorePermit) -> F,
 ) {
     let room = Arc::new(Semaphore::new(most));
-    while let Ok(permit) = room.clone().acquire_owned().await {
-        while served.try_join_next().is_some() {}
-        match listener.accept().await {
-            Ok((client, from)) => drop(served.spawn(serve(client, from, permit))),
-            Err(error) => {
-                tracing::warn!(what, %error, "accepting failed");
-                sleep(ACCEPT_PAUSE).await;
+    let connections = &listeners.connections;
+    let accepting = async move {
+        while let Ok(permit) = room.clone().acquire_owned().await {
+            while served.try_join_next().is_some() {}
+            match listener.accept().await {
+                Ok((client, from)) => {
+                    drop(served.spawn(connections.track_future(serve(client, from, permit))))
+                }
+                Err(error) => {
+                    tracing::warn!(what, %error, "accepting failed");
+                    sleep(ACCEPT_PAUSE).await;
+                }
             }
         }
-    }
+    };
+    // The loop is tracked too, so that a drain cannot finish between an accept and the spawn.
+    connections
+        .track_future(listeners.draining.run_until_cancelled(accepting))
+        .await;
+    std::future::pending().await
 }
 
 #[cfg(test)]

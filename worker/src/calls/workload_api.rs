@@ -41,7 +41,15 @@ pub(super) async fn serve(listener: Option<OwnedFd>, task: Arc<LocalTask>) -> io
     let listener = UnixListener::from_std(listener.into())?;
     let what = "a request for certificates";
     let serve = |client, _, permit| answer(client, task.clone(), permit);
-    accept(listener, what, CONNECTIONS, &mut JoinSet::new(), serve).await;
+    accept(
+        &task.calls.listeners,
+        listener,
+        what,
+        CONNECTIONS,
+        &mut JoinSet::new(),
+        serve,
+    )
+    .await;
     Ok(())
 }
 

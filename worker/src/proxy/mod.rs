@@ -6,6 +6,7 @@
 pub(crate) mod balancer;
 pub mod program;
 
+use crate::calls::handover::Registration;
 use crate::calls::inside::Visitor;
 use crate::calls::spread::Origin;
 use crate::calls::{Calls, accept, datagrams, table};
@@ -19,7 +20,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
-use tokio::net::{TcpListener, UdpSocket};
+use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -59,6 +60,7 @@ struct Port {
     balancer: Arc<Mutex<Balancer>>,
     /// Closes the port when it is dropped. Its connections go on: the last replica may be finishing what it was asked.
     _open: DropGuard,
+    _registration: Registration,
 }
 
 impl Proxy {
@@ -78,14 +80,14 @@ impl Proxy {
         let mut failed = Unopened::new();
         for (&place, backends) in wanted {
             let open = match self.ports.remove(&place) {
-                Some(open) => Ok(open),
-                None => self.open(place).await,
+                Some(open) => {
+                    lock(&open.balancer).set(backends);
+                    Ok(open)
+                }
+                None => self.open(place, backends).await,
             };
             match open {
-                Ok(open) => {
-                    lock(&open.balancer).set(backends);
-                    self.ports.insert(place, open);
-                }
+                Ok(open) => drop(self.ports.insert(place, open)),
                 Err(error) => {
                     let (port, reason) = (place.port, reason(&error));
                     failed.insert(port, format!("host port {port} cannot be opened: {reason}"));
@@ -95,7 +97,7 @@ impl Proxy {
         failed
     }
 
-    async fn open(&self, Place { port, at }: Place) -> io::Result<Port> {
+    async fn open(&self, Place { port, at }: Place, backends: &[Backend]) -> io::Result<Port> {
         let address = match at {
             // Nodes of one machine have a loopback address each, which is theirs alone.
             Some(at) if at.is_loopback() && self.address.is_loopback() => self.address,
@@ -103,16 +105,25 @@ impl Proxy {
             None => self.address,
         };
         let (balancer, open) = (Arc::<Mutex<Balancer>>::default(), CancellationToken::new());
+        // An inherited socket has connections in its backlog, so the backends must be known before the first accept.
+        lock(&balancer).set(backends);
         let (served, calls, closed) = (balancer.clone(), self.calls.clone(), open.clone());
         let at = SocketAddr::new(address, port.port());
-        if port.is_udp() {
-            let serving = datagrams::publish(UdpSocket::bind(at).await?, at, served, calls);
+        let registration = if port.is_udp() {
+            let (socket, registration) = self.calls.listeners.bind_udp(at).await?;
+            let serving = datagrams::publish(socket, at, served, calls);
             tokio::spawn(async move { closed.run_until_cancelled(serving).await });
+            registration
         } else {
-            tokio::spawn(serve(TcpListener::bind(at).await?, at, served, calls, closed));
-        }
-        let _open = open.drop_guard();
-        Ok(Port { balancer, _open })
+            let (listener, registration) = self.calls.listeners.bind_tcp(at).await?;
+            tokio::spawn(serve(listener, at, served, calls, closed));
+            registration
+        };
+        Ok(Port {
+            balancer,
+            _open: open.drop_guard(),
+            _registration: registration,
+        })
     }
 }
 
@@ -186,7 +197,14 @@ async fn serve(
     };
     // Dropping the listener closes the port.
     let what = "a call of a published port";
-    let accepting = accept(listener, what, CONNECTIONS, &mut connections, serve);
+    let accepting = accept(
+        &calls.listeners,
+        listener,
+        what,
+        CONNECTIONS,
+        &mut connections,
+        serve,
+    );
     closed.run_until_cancelled(accepting).await;
     while connections.join_next().await.is_some() {}
 }

@@ -5,7 +5,7 @@
 
 use super::{Place, Proxy, published};
 use crate::calls::way_out::WayOut;
-use crate::calls::{self, Calls};
+use crate::calls::{self, Calls, handover};
 use crate::carrier::Unopened;
 use crate::link::{Link, Question, Worker};
 use crate::runtime::{Launcher, Runtime};
@@ -24,6 +24,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 /// Ports that could not be opened are tried again after this time.
 const RETRY: Duration = Duration::from_secs(2);
@@ -32,7 +33,7 @@ const UNFITTING: &str = "the worker sent an unexpected message; worker and proxy
 
 type ToWorker = Link<FromProxy, ToProxy>;
 
-/// Runs until the launcher closes its socket, or the node is in another cluster. With a listening socket, the proxy waits for the next launcher
+/// Runs until the launcher closes its socket, a new proxy has taken over, or the node is in another cluster. With a listening socket, the proxy waits for the next launcher
 /// instead of exiting.
 ///
 /// # Errors
@@ -61,7 +62,11 @@ async fn carry(runtime: Runtime, way_out: WayOut) -> anyhow::Result<()> {
     let (worker, questions) = Worker::new();
     let calls = Calls::new(runtime.clone(), cluster, worker, way_out);
     calls.key_ring.send_replace(member.key_ring);
+    let (configured, started) = (CancellationToken::new(), CancellationToken::new());
     let mut desk = Desk {
+        configured: configured.clone(),
+        started: started.clone(),
+        is_publishing: false,
         member,
         ports: Proxy::new(door.ip(), calls.clone()),
         questions,
@@ -70,20 +75,40 @@ async fn carry(runtime: Runtime, way_out: WayOut) -> anyhow::Result<()> {
         carried: Carried::default(),
         unopened: Unopened::new(),
     };
+    let mut serving = Box::pin(async {
+        configured.cancelled().await;
+        handover::take_over(&calls, node).await?;
+        started.cancel();
+        let running = calls::run(calls.clone(), node, door);
+        let (never, ()) = tokio::join!(running, calls.listeners.close_unclaimed());
+        match never {}
+    });
     let attending = async {
         loop {
             desk.attend(&mut link).await?;
             link = Link::new(runtime.meet().await?)?;
         }
     };
-    tokio::select! {
-        never = calls::run(calls, node, door) => match never {},
-        ended = attending => ended,
-    }
+    let successor = tokio::select! {
+        failed = &mut serving => return failed,
+        ended = attending => return ended,
+        successor = handover::wait_for_successor(&runtime) => successor?,
+    };
+    tracing::info!("a new proxy takes over; draining connections");
+    calls.listeners.hand_over(successor).await;
+    drop(desk);
+    // `serving` owns the tasks' connections, so it is dropped only after the drain.
+    calls.listeners.drain().await;
+    Ok(())
 }
 
 /// What stands between the worker and what carries.
 struct Desk {
+    /// Cancelled when the worker has sent the first configuration.
+    configured: CancellationToken,
+    /// Cancelled when the proxy has its predecessor's sockets, and may open ports.
+    started: CancellationToken,
+    is_publishing: bool,
     member: Membership,
     ports: Proxy,
     questions: mpsc::Receiver<Question>,
@@ -114,6 +139,10 @@ impl Desk {
                     let (number, message) = (self.asked, Some(question));
                     worker.send(&FromProxy { number, message }).await
                 }
+                () = self.started.cancelled(), if !self.is_publishing => {
+                    self.is_publishing = true;
+                    self.publish(worker).await
+                }
                 () = sleep(RETRY), if retries => self.publish(worker).await,
             };
             if let Err(error) = sent {
@@ -140,6 +169,7 @@ impl Desk {
             To::Carried(carried) => {
                 calls.update(&carried);
                 self.carried = carried;
+                self.configured.cancel();
                 return Ok(self.publish(worker).await);
             }
             To::Count(_) => {
@@ -157,6 +187,9 @@ impl Desk {
 
     /// Opens and closes ports, and tells the worker which could not be opened.
     async fn publish(&mut self, worker: &mut ToWorker) -> io::Result<()> {
+        if !self.is_publishing {
+            return Ok(());
+        }
         let mut wanted = published(&self.carried);
         let reserved = take_reserved(&mut wanted, self.member.calls_port);
         let mut unopened = self.ports.publish(&wanted).await;

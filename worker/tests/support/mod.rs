@@ -384,7 +384,11 @@ impl Dispatcher for Shared {
         &self,
         _: Request<wire::CertifyTasksRequest>,
     ) -> Result<Response<wire::CertifyTasksResponse>, Status> {
-        Err(Status::unimplemented("no task calls here"))
+        // These tests have one node, so its tasks need no certificates.
+        Ok(Response::new(wire::CertifyTasksResponse {
+            issuers: vec![self.cluster.authority.root_der().to_vec()],
+            ..Default::default()
+        }))
     }
 
     async fn attend(

@@ -26,6 +26,7 @@ use nix::sys::signalfd::SignalFd;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::FileType;
+use rustix::process::Signal;
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io;
@@ -41,6 +42,7 @@ const TURN: usize = 64;
 /// How often to look whether a killed group is empty: the kernel does not tell on version 1.
 const CLEANUP_EVERY: Duration = Duration::from_millis(20);
 
+mod handover;
 mod shutdown;
 mod starts;
 mod supervised;
@@ -112,8 +114,10 @@ pub(crate) struct Server {
     pub(crate) tasks: BTreeMap<TaskId, Task>,
     pub(crate) jobs: Jobs,
     pub(crate) waiting: Vec<WaitingStart>,
-    /// Worker and proxy, in this order.
-    pub(crate) children: [Child; 2],
+    /// In the order of [`Program::ALL`].
+    pub(crate) children: [Child; 3],
+    /// When the previous proxy is killed.
+    pub(crate) handover_deadline: Option<Duration>,
 }
 
 impl Server {
@@ -122,7 +126,7 @@ impl Server {
         let mut phase = Phase::Serving;
         loop {
             if phase == Phase::Serving {
-                for program in [Program::Worker, Program::Proxy] {
+                for program in Program::ALL {
                     let is_wanted = self.wants(program);
                     self.children[program as usize].look_after(is_wanted, &self.roles)?;
                 }
@@ -143,7 +147,7 @@ impl Server {
                 let pid = pid.as_raw().cast_unsigned();
                 self.children.iter_mut().for_each(|child| child.ended(pid));
             }
-            self.child(Program::Proxy).check_adopted()?;
+            self.children.iter_mut().try_for_each(Child::check_adopted)?;
         }
     }
 
@@ -153,7 +157,11 @@ impl Server {
 
     /// Whether the program has to run: the proxy once the worker asks for it.
     fn wants(&self, program: Program) -> bool {
-        program == Program::Worker || self.children[Program::Worker as usize].meeting.is_some()
+        match program {
+            Program::Worker => true,
+            Program::Proxy => self.children[Program::Worker as usize].meeting.is_some(),
+            Program::PreviousProxy => false,
+        }
     }
 
     /// Waits for a signal, a message or the next deadline.
@@ -166,7 +174,12 @@ impl Server {
             Phase::StoppingTasks | Phase::Done => None,
             Phase::Reporting { deadline } | Phase::StoppingWorker { deadline } => Some(deadline),
         };
-        let deadlines = [cleanup, self.jobs.deadline(), start_or_stop];
+        let deadlines = [
+            cleanup,
+            self.jobs.deadline(),
+            start_or_stop,
+            self.handover_deadline,
+        ];
         let controls = self.tasks.values().filter_map(|task| task.control.as_ref());
         let others = controls.map(AsFd::as_fd).chain(self.jobs.descriptors());
         let mut sources = vec![PollFd::new(signals, PollFlags::IN)];
@@ -177,8 +190,10 @@ impl Server {
 
     /// Does whatever can be done without waiting.
     fn turn(&mut self) {
-        self.hear(Program::Worker);
-        self.hear(Program::Proxy);
+        for program in Program::ALL {
+            self.hear(program);
+        }
+        self.advance_handover();
         self.hear_supervisors();
         self.do_jobs();
         self.start_waiting();
@@ -229,8 +244,19 @@ impl Server {
                 self.introduce();
                 Ok(None)
             }
+            Request::Predecessor => {
+                self.request_predecessor(asker);
+                Ok(None)
+            }
+            Request::Successor => {
+                self.request_successor(asker);
+                Ok(None)
+            }
             Request::EndProxy => {
-                self.child(Program::Proxy).disconnect();
+                for program in [Program::Proxy, Program::PreviousProxy] {
+                    self.child(program).disconnect();
+                    self.child(program).signal(Signal::KILL);
+                }
                 Ok(Some(Reply::Done))
             }
             Request::Logs { task } => {
@@ -250,7 +276,7 @@ impl Server {
 
     /// Gives worker and proxy a socket to each other, once both want it.
     fn introduce(&mut self) {
-        let [Some(worker), Some(proxy)] = self.children.each_ref().map(|it| it.meeting) else {
+        let [Some(worker), Some(proxy), _] = self.children.each_ref().map(|it| it.meeting) else {
             return;
         };
         let (near, far) = UnixStream::pair().ok().unzip();
@@ -280,6 +306,8 @@ fn may_ask(program: Program, request: &Request) -> bool {
             | Request::RefusedCalls { .. }
             | Request::Sockets { .. }
             | Request::Meet
+            | Request::Predecessor
+            | Request::Successor
     );
     program == Program::Worker || carries
 }
@@ -337,6 +365,7 @@ mod tests {
             (Request::EndProxy, false),
         ] {
             assert_eq!(may_ask(Program::Proxy, &request), may, "{request:?}");
+            assert_eq!(may_ask(Program::PreviousProxy, &request), may, "{request:?}");
             assert!(may_ask(Program::Worker, &request), "{request:?}");
         }
     }
