@@ -753,6 +753,23 @@ async fn proxy_upgrade_fails_no_request_and_unneeded_proxy_exits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn host_shutdown_marks_the_node_not_ready_and_reports_its_task_before_the_exit() {
+    if !is_root() {
+        return;
+    }
+    let mut manager = Manager::start(&Cluster::new()).await;
+    let mut node = Node::start_with_task_cgroup();
+    let (running, _first_session) = Box::pin(start_web_task(&node, &mut manager)).await;
+
+    signal(node.launcher.id(), Signal::USR1);
+    let mut session = resume_session(&mut manager, &running).await;
+    assert_ne!(session.hello.description.as_ref().unwrap().sandbox_error, "");
+    session.until(&TASK, wire::TaskState::Shutdown).await;
+    assert!(node.launcher.wait().unwrap().success());
+    assert!(forget(&node.data()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn host_shutdown_reports_the_task_as_shut_down_and_leaves_no_proxy() {
     if !is_root() {
         return;
@@ -768,6 +785,7 @@ async fn host_shutdown_reports_the_task_as_shut_down_and_leaves_no_proxy() {
     assert!(holder.wait().unwrap().success());
     assert_eq!(proxies(&node), [0; 0]);
 
+    manager.discard_sessions();
     // The manager acknowledged no report, so the worker sends it again after the boot.
     node.start_again();
     let mut session = resume_session(&mut manager, &running).await;

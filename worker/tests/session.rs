@@ -142,6 +142,7 @@ async fn a_session_begins_with_who_the_node_is_and_what_it_knows() {
     let known = Known {
         seen: Seen { epoch: 1, index: 5 },
         tasks: vec![task],
+        ..Known::default()
     };
     let mut worker = Worker::start(&cluster, &[&manager], known);
     let mut session = manager.session().await;
@@ -214,7 +215,7 @@ async fn an_older_manager_is_refused_and_another_one_tried() {
     let (mut old, mut new) = (Manager::start(&cluster).await, Manager::start(&cluster).await);
     let known = Known {
         seen: Seen { epoch: 2, index: 50 },
-        tasks: vec![],
+        ..Known::default()
     };
     let mut worker = Worker::start(&cluster, &[&old, &new], known);
     let refused = async {

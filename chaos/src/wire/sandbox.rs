@@ -89,7 +89,7 @@ impl Sandbox {
                 self.inner().tasks.remove(&task);
                 Reply::Done
             }
-            Request::RemoveVolume { .. } | Request::EndProxy => Reply::Done,
+            Request::RemoveVolume { .. } | Request::EndProxy | Request::ShutdownReported => Reply::Done,
             Request::CopyVolume { .. }
             | Request::Exec(_)
             | Request::Meet

@@ -44,6 +44,11 @@ impl Facts {
     pub(super) fn of(node: &wire::Node) -> Self {
         let said = node.description.clone().unwrap_or_default();
         let (cpu_millis, memory_bytes) = (said.cpu_millis, said.memory_bytes);
+        // The leader updates the status a moment after the description. No task may be placed in between.
+        let status = match node.status() {
+            wire::NodeStatus::Ready if !said.sandbox_error.is_empty() => wire::NodeStatus::NotReady,
+            status => status,
+        };
         // Without what every machine says of itself alone: more classes would be right, too, but of less use.
         let alike = wire::Node {
             role: node.role,
@@ -59,7 +64,7 @@ impl Facts {
             ..Default::default()
         };
         Self {
-            status: node.status(),
+            status,
             availability: node.availability(),
             cpu_millis,
             memory_bytes,

@@ -319,6 +319,18 @@ fn nodes_that_are_not_for_tasks_get_none() {
 }
 
 #[test]
+fn ready_node_that_reports_a_shutdown_gets_no_task() {
+    let mut stopping = node(1, 1024);
+    stopping.description.as_mut().expect("described").sandbox_error = "the host is shutting down".into();
+    let world = World {
+        nodes: vec![stopping, node(2, 1024)],
+        services: vec![service(1, 0, &[])],
+        tasks: vec![pending(1, 1), pending(1, 2)],
+    };
+    check(world, &[Some(2), Some(2)]);
+}
+
+#[test]
 fn a_self_reported_name_does_not_attract_a_secret() {
     let mut liar = node(1, 400);
     liar.description.as_mut().expect("described").hostname = "vault".into();

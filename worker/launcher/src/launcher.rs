@@ -214,6 +214,7 @@ fn open_server(options: &Options, data: &Path, power: Power) -> anyhow::Result<S
         waiting: Vec::new(),
         children,
         handover_deadline: None,
+        shutdown_reported: false,
     };
     reconcile(&mut server, records).context("could not take over the existing tasks")?;
     server.facts.sandbox_error = sandbox_check::find_error(&server, &state);

@@ -142,6 +142,8 @@ pub enum Request {
     Successor,
     /// Ends the proxy, if there is one: this node is in no cluster. Reply: [`Reply::Done`].
     EndProxy,
+    /// After [`Event::HostShutdown`]: the managers have committed the final state of every task. Reply: [`Reply::Done`].
+    ShutdownReported,
     /// The task's log files, read-only: older first, one or two ([`crate::log_file`]).
     /// Reply: [`Reply::Logs`] with as many descriptors.
     Logs {

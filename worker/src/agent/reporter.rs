@@ -59,8 +59,7 @@ impl Reporter {
     }
 
     /// Whether the managers know everything.
-    #[cfg(test)]
-    fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.sent.is_empty()
     }
 }

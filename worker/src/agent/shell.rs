@@ -22,7 +22,7 @@ use crate::{chain, tell};
 use anyhow::Context as _;
 use bulkhead_identity::site::Site;
 use bulkhead_launcher::message::{
-    Event as LauncherEvent, Request, TaskId as LaunchId, TaskSignal, TaskSpec, TaskState,
+    Event as LauncherEvent, Request, TaskId as LaunchId, TaskSignal, TaskSpec, TaskState, TaskStatus,
 };
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{Applied, DesiredState, VolumesGone};
@@ -74,6 +74,8 @@ pub struct Known {
     pub seen: Seen,
     /// Tasks that this node has a record of.
     pub tasks: Vec<TaskId>,
+    /// Whether the host is shutting down.
+    pub host_shutting_down: bool,
 }
 
 /// The agent of one node.
@@ -100,6 +102,8 @@ pub struct Agent<F, N> {
     everywhere: Option<wire::Published>,
     /// Volumes whose end no session was told of yet. Who loses that word on the way is asked again by the managers.
     gone: Vec<VolumeId>,
+    /// Whether a session has begun since the host started to shut down. Its first message announced the shutdown.
+    is_shutdown_announced: bool,
 }
 
 impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
@@ -133,6 +137,7 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
             logged: watch::Sender::default(),
             everywhere: None,
             gone: Vec::new(),
+            is_shutdown_announced: false,
         };
         agent.report_anew();
         agent.tell_known();
@@ -163,6 +168,9 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
                 let volumes = self.gone.drain(..).map(VolumeId::to_wire).collect();
                 room.send(Ok(Up::VolumesGone(VolumesGone { volumes })));
             }
+            if self.is_shutdown_reported() {
+                self.runtime.done(Request::ShutdownReported).await?;
+            }
             // Each branch is cancel-safe: a message or an ended action is taken or stays.
             tokio::select! {
                 biased;
@@ -183,12 +191,23 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
                 }
                 Some(event) = events.recv() => match event {
                     LauncherEvent::Exited { .. } => {} // the next pass lists it
-                    LauncherEvent::HostShutdown => self.world.host_shutting_down = true,
+                    LauncherEvent::HostShutdown => {
+                        self.world.host_shutting_down = true;
+                        self.tell_known();
+                    }
                 },
                 Ok(()) = self.unopened.changed() => {} // it is said in the tasks' statuses
                 () = sleep(wait) => {}
             }
         }
+    }
+
+    /// Returns whether the host is shutting down, all tasks have stopped, and the managers have committed that.
+    fn is_shutdown_reported(&self) -> bool {
+        self.world.host_shutting_down
+            && self.is_shutdown_announced
+            && !self.world.launched.iter().any(TaskStatus::is_alive)
+            && self.reporter.is_idle()
     }
 
     /// Takes a message over, and answers it where that is due. One that does not fit changes nothing here.
@@ -204,6 +223,7 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
             }
             Input::Welcome(seen) => {
                 self.reporter.restart();
+                self.is_shutdown_announced = self.world.host_shutting_down;
                 let raised = seen.epoch > self.world.assignments.seen.epoch;
                 let taken = self.world.assignments.welcome(seen);
                 if taken.is_ok() && raised {
@@ -281,6 +301,7 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
         let known = Known {
             seen: self.world.assignments.seen,
             tasks: self.world.observed.keys().copied().collect(),
+            host_shutting_down: self.world.host_shutting_down,
         };
         tell(&self.known, known);
     }

@@ -87,6 +87,8 @@ enum End {
     Assignments(#[from] AssignmentError),
     #[error("this node has a new certificate")]
     Rekeyed,
+    #[error("the host is shutting down")]
+    HostShutdown,
     #[error("the agent has ended")]
     AgentEnded,
 }
@@ -144,8 +146,8 @@ impl Session {
                 self.connected.send_replace(None);
                 match end {
                     End::AgentEnded => return,
-                    End::Rekeyed => {
-                        tracing::info!("beginning a new session with the new certificate");
+                    End::Rekeyed | End::HostShutdown => {
+                        tracing::info!(reason = %end, "starting a new session");
                         retry.stay();
                         continue;
                     }
@@ -197,8 +199,13 @@ impl Session {
         let channel = tls::channel(&self.identity, manager, expect)?;
         let (up, messages) = mpsc::channel(QUEUE);
         let known = self.known.borrow().clone();
+        let mut description = self.description.clone();
+        if known.host_shutting_down {
+            // The node becomes not-ready, so the scheduler places the replacements of its tasks elsewhere.
+            description.sandbox_error = End::HostShutdown.to_string();
+        }
         let hello = Up::Hello(wire::SessionHello {
-            description: Some(self.description.clone()),
+            description: Some(description),
             seen_epoch: known.seen.epoch,
             seen_index: known.seen.index,
             trusts: self.identity.current().bundle.key_ids(),
@@ -232,6 +239,7 @@ impl Session {
             channel,
             welcome,
             rekeyed,
+            announced_shutdown: known.host_shutting_down,
         })
     }
 
@@ -280,6 +288,7 @@ impl Session {
                     let _ = up.try_send(message(Up::Alive(wire::SignOfLife { now })));
                 }
                 _ = stream.rekeyed.changed() => return Err(End::Rekeyed),
+                true = host_shutdown(&mut self.known), if !stream.announced_shutdown => return Err(End::HostShutdown),
                 room = self.inputs.reserve(), if pending.is_some() => {
                     let room = room.map_err(|_| End::AgentEnded)?;
                     if let Some(input) = pending.take() {
@@ -356,6 +365,8 @@ struct Stream {
     welcome: wire::Welcome,
     /// Changes when this node has another certificate than the stream was opened with.
     rekeyed: watch::Receiver<u64>,
+    /// Whether the first message said that the host is shutting down.
+    announced_shutdown: bool,
 }
 
 /// Streams that this worker opened beside the session, for logs or programs. Dropping it ends them.
@@ -369,6 +380,11 @@ where
     while streams.try_join_next().is_some() {}
     let ended = move |error| tracing::debug!(stream, %error, "a stream beside the session ended early");
     streams.spawn(serve(streams.len()).unwrap_or_else(ended));
+}
+
+/// Waits until the host starts to shut down. Returns `false` if the agent exits first.
+async fn host_shutdown(known: &mut watch::Receiver<Known>) -> bool {
+    known.wait_for(|known| known.host_shutting_down).await.is_ok()
 }
 
 /// The agent's next message, taken only when there is room to send it.

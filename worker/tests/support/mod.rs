@@ -296,6 +296,11 @@ impl Manager {
         soon(self.sessions.recv()).await.expect("the manager runs")
     }
 
+    /// Closes the sessions that workers have opened so far.
+    pub fn discard_sessions(&mut self) {
+        while self.sessions.try_recv().is_ok() {}
+    }
+
     pub fn ticket(&self) -> String {
         let secret = TicketSecret::from_wire(self.shared.ticket.expose()).unwrap();
         Ticket::new(self.cluster.authority.root_der(), secret)

@@ -118,6 +118,8 @@ pub(crate) struct Server {
     pub(crate) children: [Child; 3],
     /// When the previous proxy is killed.
     pub(crate) handover_deadline: Option<Duration>,
+    /// Whether the worker has reported the host's shutdown to the managers.
+    pub(crate) shutdown_reported: bool,
 }
 
 impl Server {
@@ -259,6 +261,10 @@ impl Server {
                 }
                 Ok(Some(Reply::Done))
             }
+            Request::ShutdownReported => {
+                self.shutdown_reported = true;
+                Ok(Some(Reply::Done))
+            }
             Request::Logs { task } => {
                 let files = self.logs(&task)?;
                 self.answer(asker, Ok(Reply::Logs), files);
@@ -363,6 +369,7 @@ mod tests {
             (Request::RemoveLayer { diff_id }, false),
             (Request::Probe, false),
             (Request::EndProxy, false),
+            (Request::ShutdownReported, false),
         ] {
             assert_eq!(may_ask(Program::Proxy, &request), may, "{request:?}");
             assert_eq!(may_ask(Program::PreviousProxy, &request), may, "{request:?}");

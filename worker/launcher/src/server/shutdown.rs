@@ -12,8 +12,8 @@ use std::time::Duration;
 
 /// How long the worker may take to exit after SIGTERM.
 const WORKER_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// How long the worker keeps running after the last task has stopped. It sends any remaining report after the next boot.
-const REPORT_PERIOD: Duration = Duration::from_secs(2);
+/// How long the worker may take to report the stopped tasks. It sends any remaining report after the next boot.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The launcher's progress towards its exit. It only moves down this list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,12 +59,19 @@ impl Server {
                 if self.tasks.values().any(|task| task.control.is_some()) {
                     return phase;
                 }
-                Phase::Reporting {
-                    deadline: now + REPORT_PERIOD,
-                }
+                self.advance(Phase::Reporting {
+                    deadline: now + REPORT_TIMEOUT,
+                })
             }
             Phase::Reporting { .. } | Phase::StoppingWorker { .. } if worker_exited => Phase::Done,
-            Phase::Reporting { deadline } if now >= deadline => self.stop_worker(),
+            Phase::Reporting { .. } if self.shutdown_reported => {
+                tracing::info!("the managers have acknowledged the shutdown");
+                self.stop_worker()
+            }
+            Phase::Reporting { deadline } if now >= deadline => {
+                tracing::warn!("no manager acknowledged the shutdown; the worker reports it after the boot");
+                self.stop_worker()
+            }
             Phase::StoppingWorker { deadline } if now >= deadline => Phase::Done,
             Phase::Serving | Phase::Reporting { .. } | Phase::StoppingWorker { .. } | Phase::Done => phase,
         }
