@@ -131,6 +131,31 @@ async fn a_cluster_of_one_begins_and_outlives_its_program() {
     again.end().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn init_completes_when_its_client_disconnects() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let manager = start(directory.path());
+    manager
+        .status(|status| status.phase() == Phase::Uninitialised)
+        .await;
+    let mut client = manager.client();
+    let mut observer = manager.client();
+    let has_started = async {
+        loop {
+            let status = observer.get_status(GetLocalStatusRequest {}).await;
+            if status.expect("it responds").get_ref().phase() != Phase::Uninitialised {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        _ = client.init(init(&free_address())) => {}
+        () = has_started => {}
+    }
+    manager.status(|status| status.ready && status.leader).await;
+    manager.end().await;
+}
+
 async fn ticket(manager: &Running, role: Role, uses: u32) -> String {
     let request = CreateTicketRequest {
         request_id: RandomId::next(),

@@ -111,8 +111,8 @@ impl local_server::Local for LocalService {
         };
         let entering = self.0.enter()?;
         let beginning = Beginning::new(&self.0, request.name, place, operator).map_err(failed)?;
-        let made = beginning.init(entering, wishes, &actor).await;
-        made.map(Response::new).map_err(failed)
+        self.run_to_completion(async move { beginning.init(entering, wishes, &actor).await.map_err(failed) })
+            .await
     }
 
     type JoinStream = BoxStream<'static, Result<JoinProgress, Status>>;
@@ -180,8 +180,11 @@ impl local_server::Local for LocalService {
         let backup = begin::receive(&mut messages, &key).await?;
         let beginning = Beginning::new(&self.0, order.name, place, Some(operator));
         let beginning = beginning.map_err(recover::refused)?;
-        let restored = beginning.restore(entering, backup, &order.forget, &actor).await;
-        restored.map(Response::new).map_err(recover::refused)
+        self.run_to_completion(async move {
+            let restored = beginning.restore(entering, backup, &order.forget, &actor).await;
+            restored.map_err(recover::refused)
+        })
+        .await
     }
 
     async fn recover(&self, request: Request<wire::RecoverRequest>) -> Answer<wire::RecoverResponse> {
@@ -229,22 +232,41 @@ impl local_server::Local for LocalService {
         })?;
         let entering = self.0.enter_from(locked)?;
         tracing::info!(target: "audit", actor, generation = key.generation(), "unlocked");
-        let member = self.0.go_on(keys).await.map_err(|error| {
-            // As at a start without a lock: the program ends, and its exit code says why.
-            let why = format!("it is unlocked, but does not start: {}", chain(&error));
-            self.0.fail(error);
-            refuse(
-                Code::Internal,
-                tonic::Code::Internal,
-                why,
-                "read the manager's log",
-            )
-        })?;
-        member.notes.unlocked(&actor, key.generation());
-        let node_id = member.node.to_wire();
-        let name = member.keep.name();
-        entering.done(Stage::Member(member));
-        Ok(Response::new(wire::UnlockResponse { node_id, name }))
+        let program = self.0.clone();
+        self.run_to_completion(async move {
+            let member = program.go_on(keys).await.map_err(|error| {
+                // As at a start without a lock: the program ends, and its exit code says why.
+                let why = format!("it is unlocked, but does not start: {}", chain(&error));
+                program.fail(error);
+                refuse(
+                    Code::Internal,
+                    tonic::Code::Internal,
+                    why,
+                    "read the manager's log",
+                )
+            })?;
+            member.notes.unlocked(&actor, key.generation());
+            let node_id = member.node.to_wire();
+            let name = member.keep.name();
+            entering.done(Stage::Member(member));
+            Ok(wire::UnlockResponse { node_id, name })
+        })
+        .await
+    }
+}
+
+impl LocalService {
+    /// Runs an operation that starts the replica and its listener, even if the client disconnects.
+    ///
+    /// The server drops a handler when its client goes away. That would leave a running replica in an uninitialized daemon.
+    async fn run_to_completion<T: Send + 'static>(
+        &self,
+        operation: impl Future<Output = Result<T, Status>> + Send + 'static,
+    ) -> Answer<T> {
+        let result = self.0.work.spawn(operation).await;
+        result
+            .map_err(|error| internal("cannot complete the request", &error))?
+            .map(Response::new)
     }
 }
 
