@@ -78,6 +78,16 @@ pub struct Known {
     pub host_shutting_down: bool,
 }
 
+/// The progress of telling the managers that the host is shutting down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ShutdownAnnouncement {
+    Unsent,
+    /// A session has begun with it in the node's description.
+    Sent,
+    /// That session has received assignments, which a manager sends only after it has committed the description.
+    Committed,
+}
+
 /// The agent of one node.
 #[derive(Debug)]
 pub struct Agent<F, N> {
@@ -102,8 +112,7 @@ pub struct Agent<F, N> {
     everywhere: Option<wire::Published>,
     /// Volumes whose end no session was told of yet. Who loses that word on the way is asked again by the managers.
     gone: Vec<VolumeId>,
-    /// Whether a session has begun since the host started to shut down. Its first message announced the shutdown.
-    is_shutdown_announced: bool,
+    announcement: ShutdownAnnouncement,
 }
 
 impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
@@ -137,7 +146,7 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
             logged: watch::Sender::default(),
             everywhere: None,
             gone: Vec::new(),
-            is_shutdown_announced: false,
+            announcement: ShutdownAnnouncement::Unsent,
         };
         agent.report_anew();
         agent.tell_known();
@@ -205,7 +214,7 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
     /// Returns whether the host is shutting down, all tasks have stopped, and the managers have committed that.
     fn is_shutdown_reported(&self) -> bool {
         self.world.host_shutting_down
-            && self.is_shutdown_announced
+            && self.announcement == ShutdownAnnouncement::Committed
             && !self.world.launched.iter().any(TaskStatus::is_alive)
             && self.reporter.is_idle()
     }
@@ -223,7 +232,9 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
             }
             Input::Welcome(seen) => {
                 self.reporter.restart();
-                self.is_shutdown_announced = self.world.host_shutting_down;
+                if self.world.host_shutting_down {
+                    self.announcement = ShutdownAnnouncement::Sent;
+                }
                 let raised = seen.epoch > self.world.assignments.seen.epoch;
                 let taken = self.world.assignments.welcome(seen);
                 if taken.is_ok() && raised {
@@ -233,6 +244,9 @@ impl<F: Fetch, N: Fn() -> i64> Agent<F, N> {
                 (taken, None)
             }
             Input::Assignments(update) => {
+                if self.announcement == ShutdownAnnouncement::Sent {
+                    self.announcement = ShutdownAnnouncement::Committed;
+                }
                 let sequence = update.sequence;
                 let taken = self.world.assignments.apply(*update);
                 (taken, Some(Ok(Up::Applied(Applied { sequence }))))
