@@ -153,6 +153,12 @@ impl Node {
         self.launcher.wait().unwrap().success()
     }
 
+    /// Makes the next launcher see a new proxy binary.
+    fn upgrade_proxy(&self) {
+        let binary = fs::File::open(self.dir.path().join("bulkhead-proxy")).unwrap();
+        binary.set_modified(std::time::UNIX_EPOCH).unwrap();
+    }
+
     fn start_again(&mut self) {
         self.launcher = launch(&self.data());
     }
@@ -724,8 +730,7 @@ async fn proxy_upgrade_fails_no_request_and_unneeded_proxy_exits() {
 
     assert!(node.terminate());
     assert_eq!(proxies(&node), old_proxy);
-    let binary = fs::File::open(node.dir.path().join("bulkhead-proxy")).unwrap();
-    binary.set_modified(std::time::UNIX_EPOCH).unwrap();
+    node.upgrade_proxy();
     node.start_again();
     let _second_session = resume_session(&mut manager, &running).await;
     wait_until(|| !listens_on(old_proxy[0], node.port)).await;
@@ -750,6 +755,25 @@ async fn proxy_upgrade_fails_no_request_and_unneeded_proxy_exits() {
     };
     let _third_session = resume_session(&mut manager, &none).await;
     wait_until(|| proxies(&node).is_empty()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hung_proxy_is_killed_when_an_upgrade_replaces_it() {
+    if !is_root() {
+        return;
+    }
+    let mut manager = Manager::start(&Cluster::new()).await;
+    let mut node = Node::start_with_task_cgroup();
+    let (running, _first_session) = Box::pin(start_web_task(&node, &mut manager)).await;
+    let hung_proxy = proxies(&node)[0];
+    signal(hung_proxy, Signal::STOP);
+
+    assert!(node.terminate());
+    node.upgrade_proxy();
+    node.start_again();
+    let _second_session = resume_session(&mut manager, &running).await;
+    wait_until(|| !proxies(&node).contains(&hung_proxy)).await;
+    node.get("/health").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -11,7 +11,7 @@ use crate::rootless::{self, Power};
 use crate::sandbox::cgroup::{Groups, Hierarchy, discover, prepare_leaves};
 use crate::sandbox::mounts::leave_mounts;
 use crate::sandbox::options::set_limit;
-use crate::server::Server;
+use crate::server::{HandoverDeadlines, Server};
 use crate::task_cgroup::OWN_CGROUPS;
 use crate::tasks::{TaskFolders, TaskRecord, boot_id};
 use crate::volumes::Volumes;
@@ -213,7 +213,7 @@ fn open_server(options: &Options, data: &Path, power: Power) -> anyhow::Result<S
         jobs: Jobs::default(),
         waiting: Vec::new(),
         children,
-        handover_deadline: None,
+        handover: HandoverDeadlines::default(),
         shutdown_reported: false,
     };
     reconcile(&mut server, records).context("could not take over the existing tasks")?;

@@ -105,7 +105,10 @@ impl Listeners {
             for socket in sockets {
                 let address = SocketAddr::try_from(getsockname(&socket)?)?;
                 let is_udp = sockopt::socket_type(&socket)? == SocketType::DGRAM;
-                lock(&self.inherited).insert((address, is_udp), socket);
+                if is_udp || sockopt::socket_acceptconn(&socket)? {
+                    rustix::io::ioctl_fionbio(&socket, true)?;
+                    lock(&self.inherited).insert((address, is_udp), socket);
+                }
             }
         }
         Ok(())

@@ -19,6 +19,7 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_proto::{ClusterId, NodeId};
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -86,7 +87,11 @@ async fn carry(runtime: Runtime, way_out: WayOut) -> anyhow::Result<()> {
     let attending = async {
         loop {
             desk.attend(&mut link).await?;
-            link = Link::new(runtime.meet().await?)?;
+            let socket = tokio::select! {
+                socket = runtime.meet() => socket?,
+                never = desk.keep_ports_open() => match never {},
+            };
+            link = Link::new(socket)?;
         }
     };
     let successor = tokio::select! {
@@ -185,15 +190,31 @@ impl Desk {
         Ok(Ok(()))
     }
 
+    /// Opens the ports of the last configuration while no worker runs. A takeover can complete during that time.
+    async fn keep_ports_open(&mut self) -> Infallible {
+        self.started.cancelled().await;
+        self.is_publishing = true;
+        while !self.update_ports().await.is_empty() {
+            sleep(RETRY).await;
+        }
+        std::future::pending().await
+    }
+
+    /// Opens and closes ports as configured, and returns those that could not be opened.
+    async fn update_ports(&mut self) -> Unopened {
+        let mut wanted = published(&self.carried);
+        let reserved = take_reserved(&mut wanted, self.member.calls_port);
+        let mut unopened = self.ports.publish(&wanted).await;
+        unopened.extend(reserved);
+        unopened
+    }
+
     /// Opens and closes ports, and tells the worker which could not be opened.
     async fn publish(&mut self, worker: &mut ToWorker) -> io::Result<()> {
         if !self.is_publishing {
             return Ok(());
         }
-        let mut wanted = published(&self.carried);
-        let reserved = take_reserved(&mut wanted, self.member.calls_port);
-        let mut unopened = self.ports.publish(&wanted).await;
-        unopened.extend(reserved);
+        let unopened = self.update_ports().await;
         if unopened == self.unopened {
             return Ok(());
         }

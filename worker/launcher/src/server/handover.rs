@@ -8,16 +8,40 @@ use crate::program::{Asker, Program};
 use rustix::process::Signal;
 use std::time::Duration;
 
-/// How long the previous proxy may run after its successor has started to take over. The proxies' own timeouts add up to less.
+/// How long the previous proxy may run once the worker has a configuration, which that proxy will never receive.
+/// The proxies' own timeouts add up to less.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long a new proxy waits for a previous one that hangs, or that is already draining.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The times at which the previous proxy is killed.
+#[derive(Debug, Default)]
+pub(crate) struct HandoverDeadlines {
+    overall: Option<Duration>,
+    response: Option<Duration>,
+}
+
+impl HandoverDeadlines {
+    pub(super) fn earliest(&self) -> Option<Duration> {
+        self.overall.into_iter().chain(self.response).min()
+    }
+}
 
 impl Server {
+    /// Starts the overall deadline, unless it is running. The worker's request for a proxy calls this.
+    pub(super) fn begin_handover(&mut self) {
+        self.handover
+            .overall
+            .get_or_insert(clock::monotonic() + HANDOVER_TIMEOUT);
+    }
+
     /// Records the `Predecessor` request of the current proxy.
     pub(super) fn request_predecessor(&mut self, asker: Asker) {
         if asker.program == Program::Proxy {
             self.child(Program::Proxy).handover = Some(asker);
-            self.handover_deadline
-                .get_or_insert(clock::monotonic() + HANDOVER_TIMEOUT);
+            self.handover
+                .response
+                .get_or_insert(clock::monotonic() + RESPONSE_TIMEOUT);
         }
     }
 
@@ -28,33 +52,33 @@ impl Server {
         }
     }
 
-    /// Responds to the two requests when both are there, or when there is no previous proxy.
+    /// Enforces the deadlines. Responds to the two requests when both are there, or when there is no previous proxy.
     pub(super) fn advance_handover(&mut self) {
-        let now = clock::monotonic();
         if self
-            .handover_deadline
-            .take_if(|deadline| now >= *deadline)
-            .is_some()
+            .handover
+            .earliest()
+            .is_some_and(|deadline| clock::monotonic() >= deadline)
         {
             self.child(Program::PreviousProxy).signal(Signal::KILL);
+            self.handover = HandoverDeadlines::default();
         }
-        let Some(successor) = self.child(Program::Proxy).handover else {
+        if !self.child(Program::PreviousProxy).is_running() {
+            self.handover = HandoverDeadlines::default();
+            if let Some(successor) = self.child(Program::Proxy).handover.take() {
+                self.answer(successor, Ok(Reply::Sockets), Vec::new());
+            }
+        }
+        let [_, Some(successor), Some(predecessor)] = self.children.each_ref().map(|child| child.handover)
+        else {
             return;
         };
-        let previous = self.child(Program::PreviousProxy);
-        if !previous.is_running() {
-            self.handover_deadline = None;
-            self.answer(successor, Ok(Reply::Sockets), Vec::new());
-        } else if let Some(predecessor) = previous.handover.take() {
-            let (near, far) = Connection::pair().ok().unzip();
-            for (asker, end) in [(successor, near), (predecessor, far)] {
-                let error = || Refusal::busy("could not create a socket pair");
-                let result = end.as_ref().map(|_| Reply::Sockets).ok_or_else(error);
-                self.answer(asker, result, end.into_iter().map(Into::into).collect());
-            }
-        } else {
-            return;
+        self.handover.response = None;
+        let (near, far) = Connection::pair().ok().unzip();
+        for (asker, end) in [(successor, near), (predecessor, far)] {
+            self.child(asker.program).handover = None;
+            let error = || Refusal::busy("could not create a socket pair");
+            let result = end.as_ref().map(|_| Reply::Sockets).ok_or_else(error);
+            self.answer(asker, result, end.into_iter().map(Into::into).collect());
         }
-        self.child(Program::Proxy).handover = None;
     }
 }

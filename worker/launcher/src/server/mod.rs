@@ -48,6 +48,7 @@ mod starts;
 mod supervised;
 mod work;
 
+pub(crate) use handover::HandoverDeadlines;
 use shutdown::Phase;
 use starts::WaitingStart;
 
@@ -116,8 +117,7 @@ pub(crate) struct Server {
     pub(crate) waiting: Vec<WaitingStart>,
     /// In the order of [`Program::ALL`].
     pub(crate) children: [Child; 3],
-    /// When the previous proxy is killed.
-    pub(crate) handover_deadline: Option<Duration>,
+    pub(crate) handover: HandoverDeadlines,
     /// Whether the worker has reported the host's shutdown to the managers.
     pub(crate) shutdown_reported: bool,
 }
@@ -180,7 +180,7 @@ impl Server {
             cleanup,
             self.jobs.deadline(),
             start_or_stop,
-            self.handover_deadline,
+            self.handover.earliest(),
         ];
         let controls = self.tasks.values().filter_map(|task| task.control.as_ref());
         let others = controls.map(AsFd::as_fd).chain(self.jobs.descriptors());
@@ -242,6 +242,9 @@ impl Server {
             | Request::Reach { ref task, .. }
             | Request::RefusedCalls { ref task } => self.ask(asker, task, &request),
             Request::Meet => {
+                if asker.program == Program::Worker {
+                    self.begin_handover();
+                }
                 self.child(asker.program).meeting = Some(asker);
                 self.introduce();
                 Ok(None)
@@ -315,7 +318,12 @@ fn may_ask(program: Program, request: &Request) -> bool {
             | Request::Predecessor
             | Request::Successor
     );
-    program == Program::Worker || carries
+    match program {
+        Program::Worker => true,
+        Program::Proxy => carries,
+        // It must not overwrite the destinations that its successor has set.
+        Program::PreviousProxy => carries && !matches!(request, Request::Reach { .. }),
+    }
 }
 
 /// An end that nobody saw.
