@@ -6,7 +6,7 @@ set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/debian.sh"
 
-PHASES=(boot install form deploy restart upgrade reboot power_cut remove_node purge ssh tarball dev_up)
+PHASES=(boot install form deploy restart upgrade reboot power_cut remove_node purge bad_input ssh tarball dev_up)
 GUESTS=(server1 server2 server3)
 TUTORIAL=$repository/docs/tutorials/three-servers.md
 
@@ -143,6 +143,26 @@ install_package() {
         fail "the installation started or enabled a unit on $1"
 }
 
+# Runs a command that must fail with an error code, and shows the error: expect_error GUEST CODE COMMAND
+expect_error() {
+    local output
+    ! output=$(on -n "$1" "$3" 2>&1) || fail "this command succeeded on $1: ${3%%BULKHEAD-1-*}"
+    echo "$output"
+    [[ $output == *"$2"* ]] || fail "the error is not $2"
+}
+
+# Interrupts a command later each time, until it completes: interrupt_until_done GUEST SIGNAL COMMAND
+interrupt_until_done() {
+    local seconds status
+    for seconds in 0.5 1 1.5 2 3 4 6 9 15 30 300; do
+        status=0
+        on -n "$1" "timeout --signal $2 $seconds $3; exit" >"$state/interrupted.log" 2>&1 || status=$?
+        [ "$status" != 0 ] || { pass "the command completes after SIG$2, with a limit of $seconds s" && return; }
+        [[ $status =~ ^(124|137)$ ]] || fail "an interrupted command cannot be repeated: $(cat "$state/interrupted.log")"
+    done
+    fail "the command does not complete: $(cat "$state/interrupted.log")"
+}
+
 restart_unit() { on -n "$2" systemctl restart "$1"; }
 
 boot_id() { on "$1" cat /proc/sys/kernel/random/boot_id; }
@@ -219,6 +239,8 @@ phase_reboot() {
     on server1 bulkhead service logs db >"$state/redis.log"
     grep 'Redis is now ready to exit' "$state/redis.log" || fail "Redis logged no clean shutdown; see $state/redis.log"
     wait_for "all nodes are ready" nodes_are_ready 3
+    on server2 journalctl --boot -1 --unit bulkhead-worker | grep 'the managers have acknowledged the shutdown' ||
+        fail "the managers were not told of the shutdown"
     pass "Redis shuts down cleanly, and the node returns after a reboot"
 }
 
@@ -252,6 +274,37 @@ phase_purge() {
     for_each_guest purge_package
 }
 
+phase_bad_input() {
+    local token expired_token
+    for_each_guest install_package
+    expect_error server1 BH-E0124 "echo 5.10.0 >/tmp/release &&
+        unshare --mount sh -c 'mount --bind /tmp/release /proc/sys/kernel/osrelease && bulkhead init'"
+    interrupt_until_done server1 INT "bulkhead init"
+    on -n server1 'systemctl stop bulkhead-manager && bulkhead init --quiet'
+    wait_for "the node is ready" nodes_are_ready 1
+    pass "init starts a stopped manager"
+
+    token=$(on server1 bulkhead cluster ticket create --role manager --uses 2 --quiet)
+    expired_token=$(on server1 bulkhead cluster ticket create --role manager --ttl 1s --quiet)
+    expect_error server2 BH-E0080 "bulkhead join ${token:0:60}"
+    sleep 2
+    expect_error server2 BH-E0082 "bulkhead join $expired_token"
+    expect_error server2 BH-E0062 "bulkhead join --name server1 $token"
+    on server1 ip rule add to "$(guest_address server2)" ipproto 6 sport 7443 blackhole
+    expect_error server2 BH-E0124 "bulkhead join $token"
+    on server1 ip rule delete to "$(guest_address server2)" ipproto 6 sport 7443 blackhole
+    interrupt_until_done server2 INT "bulkhead join $token"
+    interrupt_until_done server3 KILL "bulkhead join $token"
+    wait_for "all nodes are ready" nodes_are_ready 3
+    pass "init and join succeed after bad input and interruptions"
+    for_each_guest purge_package
+}
+
+on_laptop() {
+    local laptop=$state/laptop
+    in_network env -i -C "$laptop" HOME="$laptop" PATH="$state/bin:$laptop/usr/bin:$PATH" bash -euo pipefail -c "$1"
+}
+
 # The host side of the network acts as the laptop.
 phase_ssh() {
     local laptop=$state/laptop block
@@ -259,9 +312,16 @@ phase_ssh() {
     dpkg-deb --extract "$deb" "$laptop"
     cp "$deb" "$laptop/"
     block=$(tutorial_block "Alternative: create the cluster from a laptop" laptop)
-    in_network env -i -C "$laptop" HOME="$laptop" PATH="$state/bin:$laptop/usr/bin:$PATH" bash -euo pipefail -c "$block"
+    on_laptop "$block"
     wait_for "all nodes are ready" nodes_are_ready 3
     pass "a laptop forms a cluster over SSH"
+
+    on -n server3 bulkhead cluster leave --yes
+    on_laptop "bulkhead node add --role worker root@server3"
+    ! on_laptop "bulkhead node promote --ssh root@server2 server3" || fail "a node was promoted on another machine"
+    on_laptop "bulkhead node promote --ssh root@server3 server3"
+    wait_for "all nodes are ready" nodes_are_ready 3
+    pass "a manager leaves, joins as a worker, and is promoted with one command"
     for_each_guest purge_package
 }
 
