@@ -24,6 +24,8 @@ use crate::refusal::{Code, OrRefuse as _, Refusal};
 const MAX_OUTPUT_BYTES: u64 = 4 * TICKET_BYTES as u64;
 /// Bytes of a remote command's stderr that are printed as one line.
 const MAX_LINE_BYTES: u64 = 4_096;
+/// A rotation changes the trusted roots twice.
+const MAX_JOIN_RETRIES: usize = 2;
 /// Sets `$root` to the prefix that runs a command as root.
 const AS_ROOT: &str = r#"root=; [ "$(id -u)" = 0 ] || root='sudo -n';"#;
 /// Installs the Debian package on stdin.
@@ -143,8 +145,29 @@ pub(crate) async fn add_manager(
     join(destination, &token_options, None, connection, app).await
 }
 
-/// Runs `join` on the server with a new single-use token.
+/// Runs `join` on the server, and repeats it if a root rotation may have invalidated the token.
+///
+/// The removal of a manager starts a rotation, so this is common when a server is replaced.
 async fn join(
+    destination: &str,
+    token_options: &ticket::Create,
+    node: Option<&NodeOptions>,
+    connection: &mut Connection,
+    app: &mut App<'_>,
+) -> Result<(), Refusal> {
+    for _ in 0..MAX_JOIN_RETRIES {
+        let roots = connection.status().await?.roots;
+        let result = join_once(destination, token_options, node, connection, app).await;
+        if result.is_ok() || connection.status().await?.roots == roots {
+            return result;
+        }
+        app.say("The root CA was rotated during the join. Retrying with a new token.");
+    }
+    join_once(destination, token_options, node, connection, app).await
+}
+
+/// Runs `join` on the server with a new single-use token.
+async fn join_once(
     destination: &str,
     token_options: &ticket::Create,
     node: Option<&NodeOptions>,
